@@ -16,7 +16,7 @@ use super::replay::INTERRUPTED;
 use super::storage::{Listing, Storage, segment_location};
 use super::verify::retained_bytes;
 use super::view::{View, segment_id};
-use super::walk::{Depth, Item, Selection};
+use super::walk::{Depth, Item, Selection, listable_segment_bytes};
 use super::{AdminError, Damage, Progress, RecordFormat, Result, TopicNames, io_error};
 use crate::bytes::{ByteReader, put_varint};
 use crate::chunk::PayloadLocation;
@@ -35,14 +35,15 @@ use crate::system;
 
 /// The register in which a copy records its source. It exists in any journal that began as a copy.
 pub const ORIGIN_REGISTER: &str = "copy/origin";
-/// The number of attempts in a row that may find the source corrupt without copying anything. A
-/// file that a running broker has just replaced looks like damage.
+/// The number of attempts in a row that may find the source corrupt without copying anything, or
+/// in the same file. A file that a running broker has just replaced looks like damage.
 const MAX_FRUITLESS_ATTEMPTS: u32 = 5;
 /// The number of logs whose last payload is compared with the source on the next run.
 const COMPARED_LOGS: usize = 32;
 /// Adjacent segments of a copy are merged while their live payloads stay below this size.
 const MERGED_BYTES: u64 = 16 << 20;
-/// That size is 16 times as large in a bucket with this many segments, which has to list them all.
+/// That size is at least 16 times as large in a bucket with this many segments, which has to list
+/// them all.
 const MANY_SEGMENTS: usize = 512;
 /// The maximum number of segments that are merged at once.
 const MAX_MERGED_SEGMENTS: usize = 64;
@@ -107,7 +108,7 @@ pub fn copy(
     omitted_registers: &[&str],
     progress: Progress<'_>,
 ) -> Result<CopyReport> {
-    let (copied_bytes, mut fruitless_attempts) = (AtomicU64::new(0), 0);
+    let (copied_bytes, mut fruitless_attempts, mut last_file) = (AtomicU64::new(0), 0, None);
     loop {
         let before_bytes = copied_bytes.load(Ordering::Relaxed);
         let attempt = || {
@@ -122,13 +123,15 @@ pub fn copy(
             };
             run.finish(omitted_registers).map(|()| report)
         };
-        let result = attempt();
-        let has_progressed = copied_bytes.load(Ordering::Relaxed) > before_bytes;
+        let damage = match attempt() {
+            Err(AdminError::CorruptSource(damage)) => damage,
+            result => return result,
+        };
+        let is_repeated = last_file.replace(damage.file.clone()).as_ref() == Some(&damage.file);
+        let has_progressed = copied_bytes.load(Ordering::Relaxed) > before_bytes && !is_repeated;
         fruitless_attempts = if has_progressed { 0 } else { fruitless_attempts + 1 };
-        if !matches!(result, Err(AdminError::CorruptSource(_)))
-            || fruitless_attempts == MAX_FRUITLESS_ATTEMPTS
-        {
-            return result;
+        if fruitless_attempts == MAX_FRUITLESS_ATTEMPTS {
+            return Err(AdminError::CorruptSource(damage));
         }
     }
 }
@@ -407,7 +410,11 @@ fn merge_segments(output: &mut Output<'_>, state: &State) -> Result<()> {
     }
     let is_crowded =
         matches!(output.storage, Storage::Bucket(_)) && remaining.len() > MANY_SEGMENTS;
-    let merged_bytes = if is_crowded { 16 * MERGED_BYTES } else { MERGED_BYTES };
+    let merged_bytes = if is_crowded {
+        listable_segment_bytes(total_bytes).max(16 * MERGED_BYTES)
+    } else {
+        MERGED_BYTES
+    };
     let mut run: Range<usize> = 0..0;
     while run.end < remaining.len() {
         run = run.end..run.end + 1;
@@ -426,7 +433,7 @@ fn merge_segments(output: &mut Output<'_>, state: &State) -> Result<()> {
         let sources: Vec<_> =
             remaining[run.clone()].iter().map(|listed| Arc::new(listed.sorted)).collect();
         let mut merge = SegmentMerge::new(output.storage, &sources)?;
-        let writer = output.segment_writer(merge.header, merge.generation);
+        let writer = output.merge_writer(merge.header, merge.generation);
         let sorted = output.store(writer, |writer| {
             merge.write_next_with(&log_start_lookup(state), writer, &mut |chunk| vec![chunk])
         })?;

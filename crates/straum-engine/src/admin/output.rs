@@ -41,7 +41,7 @@ use crate::system;
 const PART_BYTES: usize = 4 << 20;
 /// The size of the payloads at which a new segment ends. A bucket can list only a few thousand
 /// segments, and a full disk has room to rewrite only those of the usual size.
-const BUCKET_SEGMENT_BYTES: u64 = 320 << 20;
+const BUCKET_SEGMENT_BYTES: u64 = 1 << 30;
 const DIRECTORY_SEGMENT_BYTES: u64 = 31 << 20;
 /// The lowest generation of a new segment in a bucket. A broker's uploads count from 0.
 const FIRST_BUCKET_GENERATION: u32 = 1 << 16;
@@ -187,15 +187,21 @@ impl<'a> Output<'a> {
     }
 
     /// Returns a writer for a segment that supersedes all others with its first position.
-    pub(super) fn segment_writer(
-        &self,
-        header: SortedHeader,
-        min_generation: u32,
-    ) -> SegmentWriter<()> {
+    fn segment_writer(&self, header: SortedHeader, min_generation: u32) -> SegmentWriter<()> {
         let first = header.first_position;
         let newest = self.existing.range((first, 0)..=(first, u32::MAX)).next_back();
         let generation = newest.map_or(0, |(_, generation)| generation.saturating_add(1));
         SegmentWriter::in_memory(header, generation.max(min_generation))
+    }
+
+    /// Returns a writer for a segment that replaces several.
+    pub(super) fn merge_writer(&self, header: SortedHeader, generation: u32) -> SegmentWriter<()> {
+        if let Storage::Directory(_) = self.storage {
+            return self.segment_writer(header, generation);
+        }
+        // A late upload must not overwrite that of a later copy, which has more anchors.
+        let anchors = u32::try_from(self.end.position).unwrap_or(0);
+        self.segment_writer(header, generation.max(FIRST_BUCKET_GENERATION.saturating_add(anchors)))
     }
 
     /// Stores a segment. `write_next` adds a little to it, and returns the trailer at the end.
@@ -334,7 +340,7 @@ impl<'a> Output<'a> {
         state.instances = InstanceProgressTable::default();
         let list = SegmentList { epoch: 0, segments: self.segments.clone() }.encode();
         let value = matches!(self.storage, Storage::Bucket(_)).then_some(&*list);
-        if value.is_some_and(|list| list.len() > MAX_VALUE_BYTES / 4 * 3) {
+        if value.is_some_and(|list| list.len() > MAX_VALUE_BYTES) {
             return Err(AdminError::TooManySegments);
         }
         state.apply(

@@ -64,6 +64,12 @@ pub(super) type Selection = BTreeMap<u32, Range<Offset>>;
 /// Receives each item, with the index of its part.
 type Visitor<'a> = &'a mut dyn FnMut(usize, Item) -> Result<()>;
 
+/// Returns the size of segments at which `total_bytes` take about a third of a bucket's segment
+/// list, but at most the size of the largest segment.
+pub(super) fn listable_segment_bytes(total_bytes: u64) -> u64 {
+    (total_bytes / 2_048).min(1 << 30)
+}
+
 impl View {
     /// Selects the retained offsets of all logs.
     pub(super) fn select_all(&self) -> Selection {
@@ -73,8 +79,10 @@ impl View {
 
     /// Splits the indexes of the parts from `first` on into groups to walk together.
     pub(super) fn groups(&self, first: usize) -> Vec<Range<usize>> {
+        // A copy writes a segment for each group.
+        let sizes = self.parts.iter().filter_map(Part::segment).map(|sorted| sorted.size_bytes());
         let max_bytes = match self.storage {
-            Storage::Directory(_) => DIRECTORY_GROUP_BYTES,
+            Storage::Directory(_) => listable_segment_bytes(sizes.sum()).max(DIRECTORY_GROUP_BYTES),
             Storage::Bucket(_) => BUCKET_GROUP_BYTES,
         };
         let (mut groups, mut group_bytes) = (Vec::<Range<usize>>::new(), 0);

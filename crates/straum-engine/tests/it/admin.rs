@@ -6,7 +6,7 @@
 mod journal;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::OnceLock;
+use std::sync::{Mutex, OnceLock};
 
 use journal::{Contents, Files, Journal, Location, Workload, format, topic_log};
 use straum_engine::admin::{self, AdminError, DumpItem, Report};
@@ -448,6 +448,61 @@ fn interrupted_copy_is_refused_and_can_be_resumed_or_rolled_back() {
         }
     }
     assert!(refusals >= 4, "{refusals}");
+}
+
+#[test]
+fn late_upload_of_an_overtaken_copy_does_no_harm() {
+    let (source, mut journal, mut workload) = populate(false, 5, 10);
+    let first = Location::new(true, &Files::new());
+    copy(&source, &first).unwrap();
+    workload.run(&mut journal, 10);
+    let mut before = first.files();
+    for writes in 1.. {
+        let slow = Location::new(true, &first.files());
+        slow.fail_after_writes(writes);
+        if copy(&source, &slow).is_ok() {
+            break;
+        }
+        let mut late = slow.files();
+        late.retain(|name, _| name.starts_with("segment/") && !before.contains_key(name));
+        before = slow.files();
+        let mut files = slow.files();
+        files.retain(|name, _| !late.contains_key(name));
+
+        let overtaking = Location::new(true, &files);
+        copy(&source, &overtaking).unwrap();
+        let backup = Location::new(true, &overtaking.files().into_iter().chain(late).collect());
+
+        assert_eq!(verify(&backup).damage, [], "after {writes} writes");
+        assert!(backup.start(false).unwrap().contents() == journal.contents());
+    }
+}
+
+#[test]
+fn copy_reports_corruption_although_its_source_keeps_growing() {
+    let (source, mut journal, mut workload) = populate(false, 5, 10);
+    journal.append(&topic_log(2, 1), b"p0 corrupt");
+    workload.run(&mut journal, 20);
+    let (name, mut bytes, pos) = (source.files().into_iter().filter(|it| it.0.contains(".sorted")))
+        .find_map(|(name, bytes)| {
+            let pos = bytes.windows(7).position(|window| window == b"corrupt")?;
+            Some((name, bytes, pos))
+        })
+        .unwrap();
+    bytes[pos] ^= 1;
+    std::fs::write(source.dir().join(name), bytes).unwrap();
+    let writer = Mutex::new((journal, 0));
+    let append = |_, _| {
+        let (journal, appends) = &mut *writer.lock().unwrap();
+        *appends += 1;
+        assert!(*appends < 200, "the copy does not end");
+        journal.append(&topic_log(1, 0), b"p0");
+    };
+
+    let backup = Location::new(true, &Files::new());
+    let result = admin::copy(&source.storage(), &backup.storage(), &format(), &[], &append);
+
+    assert!(matches!(result, Err(AdminError::CorruptSource(_))), "{result:?}");
 }
 
 #[test]
