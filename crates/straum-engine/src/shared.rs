@@ -743,8 +743,11 @@ impl Replica {
             .fetcher
             .next_timeout_ns(self.peers.announcement_grace_ns(&self.latency.round_trip));
         let request_buffer = self.request_buffer.as_ref().and_then(RequestBuffer::next_timeout_ns);
-        let background =
-            [self.uploads.next_timeout_ns(), request_buffer, self.segment_upload.next_timeout_ns()];
+        let background = [
+            self.uploads.next_timeout_ns(),
+            request_buffer,
+            self.segment_upload.next_timeout_ns(now_ns),
+        ];
         let timeouts = [action, proposal, forward, fetch].into_iter().chain(background);
         timeouts.flatten().min().filter(|_| self.failure.is_none())
     }

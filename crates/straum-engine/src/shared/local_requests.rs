@@ -12,6 +12,10 @@ use crate::state::instances::FINAL_COMMIT_GROUP;
 /// The maximum total size of the queue, in bytes (64 MiB), unless it holds a single request.
 const MAX_QUEUED_BYTES: usize = 64 << 20;
 
+/// The size up to which the queue is exempt from backpressure, in bytes. A broker without much to
+/// append thus delays no heartbeat or offset commit.
+const MAX_EXEMPT_BYTES: usize = 16 << 10;
+
 #[derive(Debug)]
 pub(super) struct LocalRequestQueue {
     instance: u64,
@@ -26,6 +30,8 @@ pub(super) struct LocalRequestQueue {
     /// The total size of the queue, in bytes.
     queued_bytes: usize,
     sealed: Option<SealedCommitGroup>,
+    /// Whether the queued requests have to wait, unless they are small in total.
+    pub(super) has_backpressure: bool,
 }
 
 /// The commands of one request, or of several requests that must share a commit group.
@@ -64,6 +70,7 @@ impl LocalRequestQueue {
             next_sequence: 0,
             queued_bytes: 0,
             sealed: None,
+            has_backpressure: false,
         }
     }
 
@@ -109,9 +116,13 @@ impl LocalRequestQueue {
         }
     }
 
-    /// Returns whether any request is queued or in flight.
+    /// Returns whether any request is in flight, or ready to be.
     pub(super) fn has_pending(&self) -> bool {
-        self.sealed.is_some() || !self.queue.is_empty()
+        self.sealed.is_some() || self.may_seal()
+    }
+
+    fn may_seal(&self) -> bool {
+        !self.queue.is_empty() && (!self.has_backpressure || self.queued_bytes <= MAX_EXEMPT_BYTES)
     }
 
     pub(super) fn pending_forward(&self) -> Option<PendingForward> {
@@ -127,7 +138,7 @@ impl LocalRequestQueue {
     /// Returns the encoded commit group in flight. If there is none, seals one from the queued
     /// requests.
     pub(super) fn seal(&mut self) -> Option<Arc<[u8]>> {
-        if self.sealed.is_none() && !self.queue.is_empty() {
+        if self.sealed.is_none() && self.may_seal() {
             self.sealed = Some(self.seal_queued_requests());
         }
         Some(Arc::clone(&self.sealed.as_ref()?.bytes))

@@ -5,7 +5,7 @@
 use super::format::CommitGroup;
 use super::rewriting::segment_location;
 use super::segments::{SEGMENT_LIST_REGISTER, SegmentList, SegmentTracker};
-use super::{MILLISECOND_NS, PutResponse, Replica};
+use super::{MILLISECOND_NS, PutResponse, Replica, SECOND_NS};
 use crate::command::write_batch::WriteBatch;
 use crate::command::{Command, MAX_VALUE_BYTES, RegisterVersion};
 use crate::objects::location::ObjectLocation;
@@ -15,11 +15,19 @@ use crate::sorted::file::SortedSegment;
 /// Approximately how long a replica waits to take over an upload after a peer has failed.
 const FAILOVER_TAKEOVER_NS: u64 = 200 * MILLISECOND_NS;
 
+/// With a database, requests wait for an upload once this many segments are queued behind it.
+const BACKPRESSURE_SEGMENTS: u64 = 2;
+
+/// How long requests wait for one upload. If it takes longer, the storage is probably down.
+const MAX_BACKPRESSURE_NS: u64 = 3 * SECOND_NS;
+
 /// The progress of uploading and listing the frozen segment.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SegmentUpload {
     first_position: Position,
     stage: SegmentUploadStage,
+    /// The time at which requests stop waiting for it, once they have begun to.
+    backpressure_end_ns: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -36,11 +44,13 @@ enum SegmentUploadStage {
 }
 
 impl SegmentUpload {
-    pub(super) fn next_timeout_ns(self) -> Option<u64> {
-        match self.stage {
+    pub(super) fn next_timeout_ns(self, now_ns: u64) -> Option<u64> {
+        let takeover_ns = match self.stage {
             SegmentUploadStage::Waiting { deadline_ns, .. } => Some(deadline_ns),
             _ => None,
-        }
+        };
+        let backpressure_end_ns = self.backpressure_end_ns.filter(|end_ns| *end_ns > now_ns);
+        takeover_ns.into_iter().chain(backpressure_end_ns).min()
     }
 }
 
@@ -51,9 +61,10 @@ impl Replica {
             if let SegmentUploadStage::Uploading(sorted) = self.segment_upload.stage {
                 self.uploads.cancel(segment_location(&sorted)); // A peer has listed its own.
             }
-            let (first_position, stage) = (frozen.unwrap_or(0), SegmentUploadStage::NotStarted);
-            self.segment_upload = SegmentUpload { first_position, stage };
+            let first_position = frozen.unwrap_or(0);
+            self.segment_upload = SegmentUpload { first_position, ..SegmentUpload::default() };
         }
+        self.local_requests.has_backpressure = frozen.is_some() && self.needs_backpressure(now_ns);
         if frozen.is_none() {
             return;
         }
@@ -72,6 +83,14 @@ impl Replica {
             }
             _ => {}
         }
+    }
+
+    /// Returns whether requests have to wait for the upload. A database can accept entries faster
+    /// than segments. Each segment would then be larger than the last, and all of it is in memory.
+    fn needs_backpressure(&mut self, now_ns: u64) -> bool {
+        let is_behind = self.queued_segments().all >= BACKPRESSURE_SEGMENTS;
+        let end_ns = &mut self.segment_upload.backpressure_end_ns;
+        is_behind && now_ns < *end_ns.get_or_insert(now_ns + MAX_BACKPRESSURE_NS)
     }
 
     fn wait_for_peer_upload(&mut self, now_ns: u64, generation: u32) {
@@ -171,5 +190,104 @@ impl Replica {
         write_batch.encode(&mut body);
         self.pool.add(&CommitGroup { instance, number, body: &body }, &self.applied);
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::command::Append;
+    use crate::identity::JournalId;
+    use crate::objects::InMemoryObjectStore;
+    use crate::shared::{
+        Effect, GetResponse, JournalProfile, MAX_SEGMENT_LIST_BYTES, ObjectStorageSettings,
+        PacingSettings, ReplicaSettings,
+    };
+
+    /// A replica whose entries are stored at once, and whose segments only when a test says so.
+    struct SlowUploads {
+        replica: Replica,
+        uploading: Option<ObjectLocation>,
+    }
+
+    impl SlowUploads {
+        /// Starts a replica, and proposes appends that each fill a segment.
+        fn with_appends(count: u64) -> Self {
+            let objects = ObjectStorageSettings {
+                object_store: Arc::new(InMemoryObjectStore::default()),
+                profile: JournalProfile::Database,
+                linger_ns: 0,
+                retained_entries: 1 << 16,
+                segment_bytes: 400_000,
+                segment_list_bytes: MAX_SEGMENT_LIST_BYTES,
+            };
+            let settings = ReplicaSettings {
+                instance: 1,
+                identity: JournalId::new([1; 16]),
+                peer_count: 0,
+                seed: 1,
+                pacing: PacingSettings { min_wait_ns: 0, max_wait_ns: 0, idle_timeout_ns: 0 },
+                objects: Some(objects),
+            };
+            let (mut replica, payload) = (Replica::new(&settings, 0), vec![0; 400_000]);
+            for token in 0..count {
+                let append = Command::Append(Append::new("log", &payload));
+                replica.propose(0, token, &append.into()).unwrap();
+            }
+            Self { replica, uploading: None }
+        }
+
+        /// Handles all effects, and returns the number of appends that completed.
+        fn run(&mut self, now_ns: u64) -> usize {
+            let mut completed = 0;
+            loop {
+                self.replica.handle_timeout(now_ns);
+                let output = self.replica.poll();
+                completed += output.outcomes.len();
+                if output.effects.is_empty() {
+                    return completed;
+                }
+                for effect in output.effects {
+                    match effect {
+                        Effect::Put { location: location @ ObjectLocation::Entry(_), .. } => {
+                            self.replica.handle_put(now_ns, location, PutResponse::Created);
+                        }
+                        Effect::Put { location, .. } => self.uploading = Some(location),
+                        Effect::Get { location } => {
+                            self.replica.handle_get(
+                                now_ns,
+                                location,
+                                now_ns,
+                                GetResponse::NotFound,
+                            );
+                        }
+                        Effect::SendMessage { .. } => {}
+                    }
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn appends_keep_pace_with_segment_uploads() {
+        let mut journal = SlowUploads::with_appends(20);
+        let mut completed = journal.run(0);
+        assert_eq!(completed, 3);
+        while let Some(location) = journal.uploading.take() {
+            journal.replica.handle_put(0, location, PutResponse::Created);
+            completed += journal.run(0);
+            assert!(journal.replica.queued_segments().all <= BACKPRESSURE_SEGMENTS);
+        }
+        assert_eq!(completed, 20);
+    }
+
+    #[test]
+    fn appends_do_not_wait_long_for_a_stalled_upload() {
+        let mut journal = SlowUploads::with_appends(6);
+        assert_eq!(journal.run(0) + journal.run(MAX_BACKPRESSURE_NS - 1), 3);
+        assert!(journal.replica.poll().timeout_at_ns <= Some(MAX_BACKPRESSURE_NS));
+        assert_eq!(journal.run(MAX_BACKPRESSURE_NS), 3);
     }
 }
