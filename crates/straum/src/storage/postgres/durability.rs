@@ -22,6 +22,8 @@ pub struct Durability {
     pub standbys: Option<i64>,
     /// The timeline, which changes with every promotion.
     pub timeline: i32,
+    /// Whether the server has a logical replication slot, in any database.
+    pub has_logical_slot: bool,
 }
 
 impl Durability {
@@ -34,9 +36,13 @@ impl Durability {
                 "synchronous_standby_names is empty, so a failover can lose acknowledged records, \
                  unless the storage below PostgreSQL is replicated",
             )
+        } else if self.standbys == Some(0) {
+            Some("no synchronous standby is connected, so brokers cannot serve clients")
         } else {
-            (self.standbys == Some(0))
-                .then_some("no synchronous standby is connected, so brokers cannot serve clients")
+            (self.has_logical_slot && self.standby_names.contains('*')).then_some(
+                "the * in synchronous_standby_names lets a logical replication client confirm \
+                 commits, so a failover can lose acknowledged records; name the standbys instead",
+            )
         }
     }
 }
@@ -53,7 +59,8 @@ impl Database {
                 (SELECT CASE WHEN count(*) = count(sync_state)
                     THEN count(*) FILTER (WHERE sync_state IN ('sync', 'quorum')) END
                  FROM pg_stat_replication),
-                ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer";
+                ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer,
+                EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'logical')";
         let row = only_row(self.query(Lane::Maintenance, statement, &[]).await?)?;
         Ok(Durability {
             version: row.try_get(0)?,
@@ -61,6 +68,7 @@ impl Database {
             standby_names: row.try_get(2)?,
             standbys: row.try_get(3)?,
             timeline: row.try_get(4)?,
+            has_logical_slot: row.try_get(5)?,
         })
     }
 
@@ -80,7 +88,7 @@ impl Database {
     }
 
     fn report_durability(&self, durability: &Durability) {
-        let Durability { version, has_fsync, standby_names, standbys, timeline } = durability;
+        let Durability { version, has_fsync, standby_names, standbys, timeline, .. } = durability;
         tracing::info!(
             version,
             timeline,

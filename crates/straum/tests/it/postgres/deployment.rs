@@ -140,7 +140,10 @@ fn log_and_metrics_state_the_durability() {
 #[test]
 fn doctor_checks_a_database_and_creates_nothing() {
     run(async {
-        let (primary, bucket) = (Server::primary().await, TempDir::new().unwrap());
+        let (mut primary, bucket) = (Server::primary().await, TempDir::new().unwrap());
+        primary.sql("ALTER SYSTEM SET wal_level = logical").await;
+        primary.crash();
+        primary.start().await;
         let check = |location: &[&str], expected_code, text| {
             let (code, output) = run_command(&[&["doctor"], location].concat());
             assert!(code == expected_code && output.contains(text), "{code}: {output}");
@@ -154,6 +157,8 @@ fn doctor_checks_a_database_and_creates_nothing() {
         primary.set("synchronous_standby_names", "*").await;
         primary.wait_until("bool_or(sync_state = 'sync') FROM pg_stat_replication").await;
         check(&[&url], 0, "✓ commits wait for *");
+        primary.sql("SELECT pg_create_logical_replication_slot('cdc', 'pgoutput')").await;
+        check(&[&url], 0, "lets a logical replication client confirm commits");
         assert_eq!(primary.sql("SELECT to_regnamespace('straum')").await, "");
     });
 }
