@@ -99,9 +99,13 @@ impl DiskSpace {
     ) -> Self {
         let reserve_bytes =
             files.open(RESERVE_FILE).and_then(|file| file.size_bytes()).unwrap_or(0);
-        // A copy also ends with a small segment, which is empty.
+        // A copy also ends with a small segment, which is empty. So does a run with a lower segment
+        // size.
+        let has_room = |bytes| bytes / 16 > u64::from(settings.segment_bytes);
         let is_full = active.is_some_and(|active| {
-            settings.is_small(active) && (!active.is_empty() || reserve_bytes > 0)
+            settings.is_small(active)
+                && (!active.is_empty() || reserve_bytes > 0)
+                && !files.free_bytes().is_ok_and(has_room)
         });
         Self {
             reserve_bytes,

@@ -149,3 +149,17 @@ fn full_state_ends_without_writes_when_disk_grows() {
     disk.files.set_capacity(u64::MAX);
     disk.assert_recovers();
 }
+
+#[test]
+fn larger_segment_size_is_not_mistaken_for_a_full_disk() {
+    let files = SimulatedFileSystem::new(1);
+    let mut engine = open(&files, options(SEGMENT_BYTES));
+    engine.append("log", b"record").unwrap();
+    engine.sync(now(2_000)).unwrap();
+    files.crash();
+
+    let mut engine = open(&files, options(2 * SEGMENT_BYTES));
+
+    assert_eq!(engine.disk_full_reason(), None);
+    engine.append("log", b"record").unwrap();
+}
