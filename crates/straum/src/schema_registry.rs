@@ -139,6 +139,8 @@ struct Shared {
     cache: Mutex<Cache>,
     /// Locked during a lookup, so that concurrent callers share one request or one timeout.
     failures: Mutex<Failures>,
+    /// Locked while a record is decoded, which can take three times [`MAX_DECODED_BYTES`].
+    decoding: Mutex<()>,
 }
 
 impl SchemaRegistry {
@@ -155,7 +157,9 @@ impl SchemaRegistry {
 
     fn decode_at(&self, bytes: &[u8], now: Instant) -> Result<String, DecodeError> {
         let (id, payload) = split_header(bytes).ok_or(DecodeError::NoSchemaId)?;
-        self.decoder(id, now)?.decode(payload).map_err(|error| match error {
+        let decoder = self.decoder(id, now)?;
+        let _turn = lock(&self.0.decoding);
+        decoder.decode(payload).map_err(|error| match error {
             PayloadError::Mismatch => DecodeError::Mismatch(id),
             PayloadError::TooLarge => DecodeError::TooLarge(id),
         })
@@ -188,7 +192,8 @@ impl FromStr for SchemaRegistry {
 
     fn from_str(url: &str) -> Result<Self, UrlError> {
         let client = Client::new(url)?;
-        Ok(Self(Arc::new(Shared { client, cache: Mutex::default(), failures: Mutex::default() })))
+        let (cache, failures, decoding) = Default::default();
+        Ok(Self(Arc::new(Shared { client, cache, failures, decoding })))
     }
 }
 
