@@ -2,6 +2,7 @@
 //! override, the dynamic broker config, the static broker config, and Kafka's default.
 
 use std::borrow::Cow;
+use std::collections::HashSet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -231,6 +232,9 @@ impl BrokerConfigs {
     }
 }
 
+/// The maximum length of a value, in bytes: that of a string in the protocol.
+const MAX_VALUE_BYTES: usize = i16::MAX as usize;
+
 /// The reason why a config change is invalid. Clients receive it with `INVALID_CONFIG`.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
@@ -239,6 +243,14 @@ pub enum ConfigError {
         "unknown configuration {0}; `straum topic describe --all` and `straum cluster config --all` list the valid names"
     )]
     Unknown(String),
+    /// No group config has this name.
+    #[error(
+        "unknown group configuration {0}; Kafka's documentation lists them under \"Group Configs\""
+    )]
+    UnknownForGroup(String),
+    /// The value would not fit in a response.
+    #[error("the value of configuration {0} is longer than {MAX_VALUE_BYTES} bytes")]
+    TooLong(String),
     /// The config cannot be changed.
     #[error("configuration {0} is read-only")]
     ReadOnly(String),
@@ -339,16 +351,19 @@ pub(super) fn apply_change(
         }
         ConfigChange::Append(added) => {
             let mut list: Vec<_> = split_list(value).filter(|item| !item.is_empty()).collect();
-            let new: Vec<_> = split_list(added).filter(|item| !list.contains(item)).collect();
-            list.extend(new);
+            let present: HashSet<_> = list.iter().copied().collect();
+            list.extend(split_list(added).filter(|item| !present.contains(item)));
             list.join(",").into()
         }
         ConfigChange::Subtract(removed) => {
-            let is_retained =
-                |item: &&str| !split_list(removed).any(|removed_item| removed_item == *item);
-            split_list(value).filter(is_retained).collect::<Vec<_>>().join(",").into()
+            let removed: HashSet<_> = split_list(removed).collect();
+            let retained = split_list(value).filter(|item| !removed.contains(item));
+            retained.collect::<Vec<_>>().join(",").into()
         }
     };
+    if value.len() > MAX_VALUE_BYTES {
+        return Err(ConfigError::TooLong(name.to_owned()));
+    }
     let values = def.valid_values(name);
     if !values.accepts(&value) {
         let reason = match values {

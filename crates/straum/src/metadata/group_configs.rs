@@ -105,7 +105,11 @@ impl<'a> GroupConfigs<'a> {
             self.overrides.to_mut().remove(name);
             return Ok(());
         }
-        let Some(def) = find_writable_def(name, change, |def| def.group)? else { return Ok(()) };
+        let def = find_writable_def(name, change, |def| def.group).map_err(|error| match error {
+            ConfigError::Unknown(name) => ConfigError::UnknownForGroup(name),
+            error => error,
+        });
+        let Some(def) = def? else { return Ok(()) };
         let value = self.value(def).0.into_owned();
         apply_change(self.overrides.to_mut(), def, name, &value, change)?;
         match (self.bounds(name), self.number(name)) {

@@ -192,6 +192,8 @@ async fn share_group_is_configured_described_reset_and_deleted() {
     cluster.run("straum group alter g --config share.record.lock.duration.ms=2m");
     let too_low = "straum group alter g --config share.delivery.count.limit=1";
     cluster.assert_fails(too_low, 1, "INVALID_CONFIG");
+    cluster.assert_fails("straum group alter g --config x=1", 1, "unknown group config");
+    cluster.assert_fails("straum group describe g", 5, "configs are stored");
     let client = &mut cluster.client().await;
     assert_eq!(heartbeat(client, "m", 0).await.error_code, 0);
 
@@ -215,7 +217,10 @@ async fn share_group_is_configured_described_reset_and_deleted() {
         let group = cluster.json(&format!("group describe {}", reset.split(' ').next().unwrap()));
         assert_eq!((&group["type"], &group["lag"]), (&json!("share"), &json!(lag)), "{reset}");
     }
-    cluster.run("straum group delete g new --yes");
+    let reset = "straum group reset-offsets plain --topic t --to earliest --yes";
+    cluster.run(reset);
+    cluster.assert_fails(&format!("{reset} --share"), 1, "not a share group");
+    cluster.run("straum group delete g new plain --yes");
     assert_eq!(cluster.json("group list"), json!([]));
 }
 

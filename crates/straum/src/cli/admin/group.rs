@@ -177,7 +177,19 @@ async fn list(client: &Client, output: &mut Output) -> Result {
 }
 
 async fn describe(client: &Client, output: &mut Output, id: &str) -> Result {
-    let group = &client.describe_group(id).await?;
+    // Kafka has group configs only from 4.0 on, and they need a permission of their own.
+    let mut configs = client.describe_configs(ConfigResource::Group(id)).await.ok();
+    if let Some(configs) = &mut configs {
+        configs.retain(|config| config.source == ConfigSource::Group);
+    }
+    let has_configs = configs.as_ref().is_some_and(|configs| !configs.is_empty());
+    let group = &match client.describe_group(id).await {
+        Err(error) if error.is_not_found() && has_configs => {
+            let note = "Its configs are stored, and apply once its first member has joined";
+            return Err(AdminError::from(error).with_note(note));
+        }
+        group => group?,
+    };
     report_unknown_lag(output, group);
     let mut table = Table::default();
     table.row(&[&"Group", &group.id]);
@@ -202,12 +214,7 @@ async fn describe(client: &Client, output: &mut Output, id: &str) -> Result {
         }
         table.append(&rows);
     }
-    // Kafka has group configs only from 4.0 on, and they need a permission of their own.
-    let mut configs = client.describe_configs(ConfigResource::Group(id)).await.ok();
-    if let Some(configs) = &mut configs {
-        configs.retain(|config| config.source == ConfigSource::Group);
-    }
-    if let Some(configs) = configs.as_ref().filter(|configs| !configs.is_empty()) {
+    if let Some(configs) = configs.as_ref().filter(|_| has_configs) {
         table.append(&Table::of_configs(configs));
     }
     let mut json = json!(group);
@@ -274,6 +281,9 @@ impl ResetArgs {
         let id = &self.group;
         let committed = match client.describe_group(id).await {
             Ok(group) => {
+                if self.share && !group.is_share() {
+                    return Err(AdminError::Failed(format!("group {id:?} is not a share group")));
+                }
                 if !self.dry_run {
                     require_empty(&group)?;
                 }
