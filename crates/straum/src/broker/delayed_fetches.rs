@@ -101,6 +101,7 @@ impl DelayedFetches {
         (self.added, self.retained) = (0, 0);
         self.logs.retain(|_, wait_list| {
             wait_list.retain(|fetch| fetch.strong_count() > 0);
+            wait_list.shrink_to(4 * wait_list.len());
             self.retained += wait_list.len();
             !wait_list.is_empty()
         });
@@ -158,6 +159,15 @@ mod tests {
         assert!(!is_awake(&fetch));
         delayed.wake_satisfied([("b", 40)].into_iter());
         assert!(is_awake(&fetch));
+    }
+
+    #[test]
+    fn purge_frees_the_memory_of_a_list_that_is_still_in_use() {
+        let (mut delayed, fetch) = (DelayedFetches::default(), DelayedFetch::new());
+        delayed.add(&fetch, ["a"].into_iter(), 1, false);
+        delayed.add(&DelayedFetch::new(), std::iter::repeat_n("a", 10_000), 1, false);
+        delayed.add(&fetch, ["b"].into_iter(), 1, false);
+        assert!(delayed.logs["a"].capacity() <= 4);
     }
 
     #[test]
