@@ -28,9 +28,9 @@ pub struct Limits {
 
 impl Limits {
     /// Creates the limits for up to `max_connections` connections that share `memory_bytes`.
-    pub fn new(memory_bytes: usize, max_connections: u32) -> Self {
+    pub fn new(memory_bytes: usize, pinned: memory::PinnedMemory, max_connections: u32) -> Self {
         Self {
-            memory: MemoryBudget::new(memory_bytes),
+            memory: MemoryBudget::new(memory_bytes, pinned),
             backlog: Arc::default(),
             rate_meters: RateMeters::default(),
             connections: Connections::new(max_connections),

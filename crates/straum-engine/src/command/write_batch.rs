@@ -124,6 +124,11 @@ impl WriteBatch {
         result.map_err(|rejection| _ = self.rejection.get_or_insert(rejection)).is_ok()
     }
 
+    /// Returns the approximate size of the commands, in bytes.
+    pub fn size_bytes(&self) -> usize {
+        self.encoded.len() + self.payloads.iter().map(|(_, payload)| payload.len()).sum::<usize>()
+    }
+
     /// Returns the number of commands.
     pub fn len(&self) -> usize {
         self.len

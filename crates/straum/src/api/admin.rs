@@ -9,7 +9,8 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 use kafka_protocol::error::ResponseError;
 use straum_engine::{Outcome, WriteBatch};
-use tokio::time::Instant;
+use tokio::sync::MutexGuard;
+use tokio::time::{Instant, timeout_at};
 
 use super::call::{ApiCall, CloseConnection};
 use crate::broker::WriteError;
@@ -28,6 +29,9 @@ const MAX_CONCURRENT_CHANGES: usize = 2_000;
 
 /// The memory of a change in flight, in bytes: its future, its write batch and its job.
 const CHANGE_BYTES: usize = 2 * 1024;
+
+/// The size above which a broker has only one admin write batch in flight, in bytes.
+const MAX_SMALL_WRITE_BYTES: usize = 16 * 1024;
 
 /// The maximum number of users, quotas or ACL bindings that one write batch changes.
 pub(super) const MAX_CHANGES_PER_WRITE: usize = 1_000;
@@ -76,9 +80,15 @@ impl<'a> AdminOperation<'a> {
         plan: impl Fn(&MetadataImage) -> Result<(WriteBatch, T), ApiError>,
     ) -> Result<(T, Vec<Outcome>), ApiError> {
         let broker = &self.call.server.broker;
-        let mut image = Arc::clone(&self.image);
+        let (mut image, mut turn) = (Arc::clone(&self.image), None);
         loop {
             let (mut batch, value) = plan(&image)?;
+            if turn.is_none() && batch.size_bytes() > MAX_SMALL_WRITE_BYTES {
+                drop((batch, value));
+                turn = Some(self.wait_for_turn().await?);
+                image = broker.image();
+                continue;
+            }
             batch.sender = self.call.context.client.sender(&self.call.context.client_id);
             if batch.is_empty() {
                 return Ok((value, Vec::new()));
@@ -94,6 +104,17 @@ impl<'a> AdminOperation<'a> {
                 Err(error) => return Err((error.error_code(), error.to_string())),
             }
         }
+    }
+
+    /// Waits until no other large write batch is in flight. A small request can rewrite a large
+    /// register, so many at once would fill the memory and the journal's queue, only to conflict.
+    async fn wait_for_turn(&self) -> Result<MutexGuard<'a, ()>, ApiError> {
+        let server = &self.call.server;
+        let may_wait = server.limits.memory.check_may_wait().is_ok();
+        let deadline = if may_wait { self.deadline } else { Instant::now() };
+        timeout_at(deadline, server.large_admin_write.lock()).await.map_err(|_| {
+            (ResponseError::RequestTimedOut, "too many large changes are in progress".into())
+        })
     }
 }
 

@@ -11,7 +11,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::GroupId;
-use kafka_protocol::protocol::{Decodable, Encodable, Request, StrBytes};
+use kafka_protocol::protocol::{Decodable, Request, StrBytes};
 use straum_engine::StoredPayload;
 use tokio::time::timeout;
 
@@ -23,11 +23,12 @@ use crate::api::session::ProducerHistory;
 use crate::api::slices::Weighed;
 use crate::audit::AuditedChange;
 use crate::auth::authorizer::{Authorizer, RequiredPermissions};
+use crate::broker::Broker;
 use crate::broker::coordination::CoordinatorContext;
 use crate::broker::handle::BrokerError;
 use crate::broker::jobs::RequestScope;
-use crate::groups::{ClientInfo, DelayedResponse, copy_str};
-use crate::limits::memory::{BlockedOn, RequestTooLarge};
+use crate::groups::{self, ClientInfo, DelayedResponse, copy_str};
+use crate::limits::memory::{BlockedOn, Reservation, ReserveError};
 use crate::metadata::clients::Client;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::Node;
@@ -67,6 +68,17 @@ impl RequestContext {
     /// Starts the audit event for a change that this request makes.
     pub(super) fn audit(&self, resource: impl Display, details: impl Display) -> AuditedChange {
         AuditedChange::start(&self.client, self.scope.api_key, resource, details)
+    }
+
+    /// Reserves the memory of a coordinator's response. A small request can have a large response,
+    /// which must not wait for memory once it exists. If there is none, it is dropped: after
+    /// `COORDINATOR_NOT_AVAILABLE`, members rejoin or send a full heartbeat, which gets it again.
+    fn reserve_response<A: ResponseBody>(&self, response: A) -> Result<A, ResponseError> {
+        let (bytes, memory) =
+            (2 * response.compute_size(self.version).unwrap_or(0), &self.scope.memory);
+        let has_memory =
+            bytes <= SMALL_RESPONSE_BYTES.max(memory.bytes()) || memory.try_grow(bytes);
+        has_memory.then_some(response).ok_or(ResponseError::CoordinatorNotAvailable)
     }
 
     /// Returns the client details that the group coordinator stores for a member.
@@ -111,8 +123,8 @@ impl From<BrokerError> for CloseConnection {
     }
 }
 
-impl From<RequestTooLarge> for CloseConnection {
-    fn from(error: RequestTooLarge) -> Self {
+impl From<ReserveError> for CloseConnection {
+    fn from(error: ReserveError) -> Self {
         Self(error.to_string())
     }
 }
@@ -150,7 +162,7 @@ pub struct ClusterView {
 }
 
 /// The size up to which a coordinator's response may wait for its memory, in bytes.
-const SMALL_RESPONSE_BYTES: usize = 2 * 1024;
+const SMALL_RESPONSE_BYTES: usize = 4 * 1024;
 
 /// The size of one socket write, in bytes: small enough that record batches read from disk are
 /// still in the CPU cache.
@@ -327,6 +339,32 @@ impl ApiCall {
         Ok(self.scope.memory.grow(bytes).await?)
     }
 
+    /// Plans a read on the broker's thread, and grows `memory` by what the plan needs. A plan keeps
+    /// records alive, so instead of waiting for memory it is dropped and made again.
+    ///
+    /// # Errors
+    /// Returns [`CloseConnection`] if the broker has stopped, or the request may not wait.
+    pub(super) async fn plan_read<P: Send + 'static>(
+        &self,
+        memory: &Reservation,
+        plan: impl Fn(&Broker) -> Option<P> + Send + Sync + 'static,
+        memory_bytes: fn(&P) -> usize,
+    ) -> Result<Option<P>, CloseConnection> {
+        let (plan, held_bytes) = (Arc::new(plan), memory.bytes());
+        let max_bytes = memory.max_growth_bytes();
+        loop {
+            let plan = Arc::clone(&plan);
+            let planned = self.server.broker.read_local(move |broker| plan(broker)).await?;
+            let bytes = max_bytes.min(planned.as_ref().map_or(0, memory_bytes));
+            if memory.try_grow((held_bytes + bytes).saturating_sub(memory.bytes())) {
+                return Ok(planned);
+            }
+            drop(planned);
+            memory.resize(held_bytes);
+            memory.grow(bytes).await?;
+        }
+    }
+
     /// Announces work on this many elements. If they are many, the handler moves to the runtime for
     /// large requests the next time that it yields. Returns whether the request is large.
     pub fn expect_elements(&self, elements: usize) -> bool {
@@ -402,9 +440,7 @@ impl ApiCall {
         })
     }
 
-    /// Runs a handler in the group coordinator, in one job. A small heartbeat can have a large
-    /// response, which must not wait for memory once it exists. If there is none, it is dropped:
-    /// after `COORDINATOR_NOT_AVAILABLE`, members send a full heartbeat, which gets it again.
+    /// Runs a handler in the group coordinator, in one job.
     pub fn run_in_coordinator<Q: CoordinatorRequest>(
         &self,
         handler: GroupHandler<Q, Q::Response>,
@@ -412,12 +448,7 @@ impl ApiCall {
         let handler = move |coordinator: &mut CoordinatorContext<'_>,
                             request: &Arc<Q>,
                             context: &RequestContext| {
-            let (response, memory) =
-                (handler(coordinator, request, context)?, &context.scope.memory);
-            let bytes = response.compute_size(context.version).unwrap_or(0);
-            let has_memory =
-                bytes <= SMALL_RESPONSE_BYTES.max(memory.bytes() / 2) || memory.try_grow(2 * bytes);
-            has_memory.then_some(response).ok_or(ResponseError::CoordinatorNotAvailable)
+            context.reserve_response(handler(coordinator, request, context)?)
         };
         self.run_after_earlier_responses(move |call, request: Q| async move {
             let request = Arc::new(request);
@@ -483,12 +514,18 @@ impl ApiCall {
                 |request: &Q, error| Q::for_version(request.error_response(error), version);
             let group = GroupId(request.group().map(|id| copy_str(id)).unwrap_or_default());
             let id = group.clone();
-            let with_load_id =
-                move |coordinator: &mut CoordinatorContext<'_>, request: &_, context: &_| {
-                    Ok((handler(coordinator, request, context)?, coordinator.group(&id)?.shard.id))
-                };
+            let with_load_id = move |coordinator: &mut CoordinatorContext<'_>,
+                                     request: &_,
+                                     context: &RequestContext| {
+                let mut pending = handler(coordinator, request, context)?;
+                let is_ready = !pending.is_empty();
+                if is_ready && let Ok(response) = pending.try_recv() {
+                    pending = groups::ready_response(context.reserve_response(response)?);
+                }
+                Ok((pending, is_ready, coordinator.group(&id)?.shard.id))
+            };
             let started = with_coordinator_timeout(call.invoke_coordinator(&request, with_load_id));
-            let (pending, load_id) = match started.await {
+            let (pending, is_ready, load_id) = match started.await {
                 Ok(started) => started,
                 Err(error) => return call.encode_response(error_response(&request, error)).await,
             };
@@ -498,8 +535,10 @@ impl ApiCall {
                     .map(|error| framer.encode(&error_response(&request, error)));
             let Self { server, scope, .. } = { call };
             drop(request);
-            let moved_bytes = moved.iter().flatten().map(Response::memory_bytes).sum::<usize>();
-            scope.memory.resize(super::frame_memory_bytes(group.len() + moved_bytes));
+            if !is_ready {
+                let moved_bytes: usize = moved.iter().flatten().map(Response::memory_bytes).sum();
+                scope.memory.resize(super::frame_memory_bytes(group.len() + moved_bytes));
+            }
             let blocked = scope.memory.account().blocked(BlockedOn::Client); // Later requests wait behind this one.
             let response = tokio::select! {
                 response = pending => response,

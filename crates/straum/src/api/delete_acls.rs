@@ -22,6 +22,9 @@ use crate::metadata::{acls, registers};
 /// The maximum number of bindings that the filters of a request match, in total. Kafka allows 10,000.
 const MAX_DELETED_BINDINGS: usize = 2_000;
 
+/// A binding counts once more toward that limit for each multiple of this size, in bytes.
+const BINDING_BYTES: usize = 512;
+
 pub(crate) async fn handle(
     call: ApiCall,
     request: DeleteAclsRequest,
@@ -45,9 +48,12 @@ pub(crate) async fn handle(
                     .with_error_message(Some(to_wire_string("the filter has an unknown code")));
             }
             let matching = image.acls().matching_bindings(filter);
-            let matching = matching.take(MAX_DELETED_BINDINGS + 1 - match_count);
+            let matching = matching.take_while(|(AclBinding { resources, entry }, _)| {
+                let bytes = resources.name.len() + entry.principal.len() + entry.host.len();
+                match_count += 1 + bytes / BINDING_BYTES;
+                match_count <= MAX_DELETED_BINDINGS
+            });
             let matching = matching.map(|(binding, version)| {
-                match_count += 1;
                 if deleted.insert(binding) {
                     let register = acls::register_name(binding);
                     batch.require_version(&register, version);

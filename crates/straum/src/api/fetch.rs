@@ -31,7 +31,7 @@ use crate::broker::health::StorageHealth;
 use crate::broker::jobs::RequestScope;
 use crate::cleaner::compaction::checkpoint::trailing_gap_end;
 use crate::convert::lossless_cast;
-use crate::limits::memory::{BlockedOn, READ_THREAD_BYTES};
+use crate::limits::memory::{BlockedOn, READ_THREAD_BYTES, Reservation};
 use crate::metadata::client_quotas::QuotaKind;
 use crate::metadata::clients::CONSOLE_LISTENER;
 use crate::metadata::image::MetadataImage;
@@ -57,6 +57,9 @@ const MAX_ELEMENTS_PER_JOB: usize = 1_000;
 
 /// The part of a partition's memory that a waiting request does not need, in bytes.
 const PLANNED_PARTITION_BYTES: usize = 448;
+
+/// The memory of an aborted transaction in a response, in bytes.
+const ABORTED_BYTES: usize = 48;
 
 /// The maximum number of partitions that a request reads from object storage at once.
 const MAX_REMOTE_READS: usize = 128;
@@ -574,8 +577,8 @@ async fn read_and_encode_response(
     if is_remote {
         return encode(Box::pin(read_remote(call, topics, plan.concurrent_reads)).await?);
     }
-    let health = Arc::clone(call.server.broker.health());
-    let read = move || encode(locate_topic_records(&health, topics));
+    let (health, scope) = (Arc::clone(call.server.broker.health()), Arc::clone(&call.scope));
+    let read = move || encode(locate_topic_records(&health, &scope.memory, topics));
     if is_on_disk { run_blocking(read).await? } else { read() }
 }
 
@@ -592,9 +595,10 @@ async fn read_remote(
         reads.extend(topic.partitions.drain(..).map(|partition| (topic.name.clone(), partition)));
     }
     let reads = stream::iter(reads.into_iter().enumerate()).map(|(index, (name, partition))| {
-        let health = Arc::clone(call.server.broker.health());
+        let (health, scope) = (Arc::clone(call.server.broker.health()), Arc::clone(&call.scope));
         let is_remote = partition.remote_log.is_some();
-        let locate = move || (index, locate_partition_records(&health, &name, partition));
+        let locate =
+            move || (index, locate_partition_records(&health, &scope.memory, &name, partition));
         async move { if is_remote { run_blocking(locate).await } else { Ok(locate()) } }
     });
     let mut located: Vec<_> = reads.buffer_unordered(concurrency).try_collect().await?;
@@ -622,13 +626,14 @@ async fn read_remote(
 
 fn locate_topic_records(
     health: &StorageHealth,
+    memory: &Reservation,
     topics: Vec<TopicFetchResult<TransactionalReadPlan>>,
 ) -> Vec<TopicFetchResult<LocatedPayloads>> {
     let read = |topic: TopicFetchResult<TransactionalReadPlan>| {
         let TopicFetchResult { name, id, traffic, partitions } = topic;
         let partitions = partitions
             .into_iter()
-            .map(|partition| locate_partition_records(health, &name, partition))
+            .map(|partition| locate_partition_records(health, memory, &name, partition))
             .collect();
         TopicFetchResult { name, id, traffic, partitions }
     };
@@ -636,12 +641,15 @@ fn locate_topic_records(
 }
 
 /// Locates a partition's records. Large batches stay on disk until the response is written. An
-/// error fails only this partition.
+/// error fails only this partition. If there is no memory for its aborted transactions, whose number
+/// the plan cannot know, the records are left to the next fetch.
 fn locate_partition_records(
     health: &StorageHealth,
+    memory: &Reservation,
     topic: &TopicName,
     partition: PartitionFetchResult<TransactionalReadPlan>,
 ) -> PartitionFetchResult<LocatedPayloads> {
+    let planned_bytes = partition.records.as_ref().map_or(0, |read| read.records.size_bytes());
     let (error, read) = match partition.records.map(TransactionalReadPlan::locate).transpose() {
         Ok(read) => (partition.error, read),
         Err(reason) => {
@@ -651,7 +659,11 @@ fn locate_partition_records(
             (Some(ResponseError::KafkaStorageError), None)
         }
     };
-    let (records, aborted) = read.unzip();
+    let has_memory = |(_, aborted): &(_, Vec<_>)| {
+        let negligible_bytes = ELEMENT_BYTES / 2 + lossless_cast::<_, usize>(planned_bytes / 4);
+        memory.try_grow((aborted.len() * ABORTED_BYTES).saturating_sub(negligible_bytes))
+    };
+    let (records, aborted) = read.filter(has_memory).unzip();
     PartitionFetchResult {
         index: partition.index,
         error,

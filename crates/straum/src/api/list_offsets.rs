@@ -219,6 +219,11 @@ async fn find_max_timestamp(
     Ok(Ok(latest))
 }
 
+/// Returns the memory of a thread that reads a batch of this size, which it holds twice.
+fn read_memory_bytes(batch_bytes: u64) -> usize {
+    READ_THREAD_BYTES + 2 * lossless_cast::<_, usize>(batch_bytes)
+}
+
 /// Searches for a batch from offset `from` on, and [scans](scan_batch) it.
 async fn search_and_scan(
     call: &ApiCall,
@@ -229,16 +234,9 @@ async fn search_and_scan(
 ) -> Result<Result<Option<ScannedBatch>, ResponseError>, CloseConnection> {
     let (server, memory) = (&call.server, call.scope.memory.account().empty_reservation());
     let log = Arc::clone(&partition.log);
-    let search =
-        server.broker.read_local(move |broker| broker.engine().search_from(&log, from, target));
+    let search = move |broker: &Broker| broker.engine().search_from(&log, from, target);
+    let search = call.plan_read(&memory, search, |it| read_memory_bytes(it.max_payload_bytes()));
     let Some(search) = search.await? else { return Ok(Ok(None)) };
-    // A batch is in memory twice while it is read.
-    let reserve = |batch_bytes: u64| {
-        memory.resize(0);
-        let bytes = READ_THREAD_BYTES + 2 * lossless_cast::<_, usize>(batch_bytes);
-        memory.grow(bytes.min(memory.max_growth_bytes()))
-    };
-    reserve(search.max_payload_bytes()).await?;
     let offset = match run_blocking(|| search.execute()).await? {
         Ok(Some(found)) => found.offset.max(from),
         Ok(None) => return Ok(Ok(None)),
@@ -250,12 +248,15 @@ async fn search_and_scan(
         }
     };
     let log = Arc::clone(&partition.log);
-    let read = server.broker.read_local(move |broker| {
+    let read = move |broker: &Broker| {
         let start = broker.engine().bounds(&log)?.start_offset;
         Some((broker.engine().read(&log, offset, 0, &mut ReadBudget::new(0, 0))?, start))
+    };
+    memory.resize(0);
+    let read = call.plan_read(&memory, read, |(read, _)| {
+        read_memory_bytes(read.size_bytes().max(read.max_excess_bytes()))
     });
     let Some((read, start)) = read.await? else { return Ok(Ok(None)) };
-    reserve(read.size_bytes().max(read.max_excess_bytes())).await?;
     let Ok(payloads) = run_blocking(|| read.fetch()).await? else {
         return Ok(Err(ResponseError::KafkaStorageError));
     };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use straum_engine::system;
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
 use crate::api::error_codes::ResponseErrors;
@@ -46,6 +46,8 @@ pub struct ServerState {
     pub(super) fetch_sessions: Arc<FetchSessionCache>,
     pub(super) share_sessions: Arc<ShareSessions>,
     pub(super) share_acquisitions: ProposedAcquisitions,
+    /// Held by the admin request whose large write batch is in flight.
+    pub(super) large_admin_write: Mutex<()>,
     is_stopping: watch::Sender<bool>,
     has_left: watch::Sender<bool>,
 }
@@ -53,12 +55,14 @@ pub struct ServerState {
 impl ServerState {
     /// Creates the state for a broker that accepts up to `max_connections` connections.
     pub fn new(broker: BrokerHandle, metrics: Metrics, max_connections: u32) -> Self {
-        let limits = Limits::new(broker.memory().clients_bytes, max_connections);
+        let pinned = broker.image().pinned_memory().clone();
+        let limits = Limits::new(broker.memory().clients_bytes, pinned, max_connections);
         Self {
             auth: Authenticator::new(broker.clone(), max_connections),
             fetch_sessions: FetchSessionCache::new(&limits.memory),
             share_sessions: ShareSessions::new(broker.clone(), metrics.clone()),
             share_acquisitions: ProposedAcquisitions::default(),
+            large_admin_write: Mutex::default(),
             limits,
             large_requests: None,
             activity: Activity::new(system::now()),

@@ -389,6 +389,7 @@ impl<'a> Exchange<'a> {
         let wants_records = |limits: FetchLimits| limits.max_records > 0 && limits.max_bytes > 0;
         if self.request.limits.is_some_and(wants_records) && self.request.epoch != FINAL_EPOCH {
             self.partitions = self.session.next_partitions();
+            self.partitions.truncate(count); // Another connection may have added some since.
         }
         let named = self.partitions.iter().chain(self.request.partitions.keys());
         let image =
@@ -590,15 +591,14 @@ impl<'a> Exchange<'a> {
         turn.retain(|transitions| transitions.strong_count() > 0);
         let proposed: Vec<_> = turn.iter().filter_map(Weak::upgrade).collect();
         let (shared, remaining) = (Arc::clone(group), *allowance);
-        let planned = call
-            .server
-            .broker
-            .read_local(move |broker| shared.plan(broker, &candidate, &proposed, remaining));
+        let (memory, held_bytes) = (&call.scope.memory, call.scope.memory.bytes());
+        let plan = move |broker: &Broker| shared.plan(broker, &candidate, &proposed, remaining);
+        let planned = call.plan_read(memory, plan, |(_, read)| read.as_ref().map_or(0, read_bytes));
         let selected = match planned.await? {
             Some((selection, None)) => Ok(selection),
             Some((selection, Some(read))) => {
                 self.should_retry = true; // Unless records are acquired, something was skipped or has changed.
-                read_and_select(call, topic, log, selection, read).await?
+                read_and_select(call, topic, log, selection, read, held_bytes).await?
             }
             // A pending poll must not bring back what an administrator has just deleted.
             None if self.has_waited => {
@@ -815,20 +815,23 @@ impl<'a> Exchange<'a> {
     }
 }
 
-/// Runs a planned read, on a blocking thread if it needs I/O, and completes the selection.
+/// Returns the memory that [`read_and_select`] needs, in bytes.
+fn read_bytes(read: &TransactionalReadPlan) -> usize {
+    let bytes = 3 * read.records.size_bytes().max(read.records.max_excess_bytes());
+    lossless_cast::<_, usize>(bytes) + usize::from(read.is_remote()) * READ_THREAD_BYTES
+}
+
+/// Runs a planned read, on a blocking thread if it needs I/O, and completes the selection. The
+/// request then has the memory of the selection, and the `held_bytes` that it had before the plan.
 async fn read_and_select(
     call: &ApiCall,
     topic: &Topic,
     log: &str,
     selection: Selection,
     read: TransactionalReadPlan,
+    held_bytes: usize,
 ) -> Result<Result<Selection, ResponseError>, CloseConnection> {
     let (memory, is_remote) = (&call.scope.memory, read.is_remote());
-    let bytes: usize =
-        lossless_cast(3 * read.records.size_bytes().max(read.records.max_excess_bytes()));
-    let (held_bytes, needed_bytes) =
-        (memory.bytes(), bytes + usize::from(is_remote) * READ_THREAD_BYTES);
-    call.reserve(needed_bytes.min(memory.max_growth_bytes())).await?;
     let fetched = if read.needs_io() { run_blocking(|| read.fetch()).await? } else { read.fetch() };
     let (payloads, aborted) = match fetched {
         Ok(fetched) => fetched,

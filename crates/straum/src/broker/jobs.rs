@@ -262,7 +262,9 @@ mod tests {
             protocol: SecurityProtocol::default(),
             broker: Node::standalone(String::new(), 0),
         });
-        let memory = MemoryBudget::new(1).open_account(String::new(), 1).empty_reservation();
+        let memory = MemoryBudget::new(1, crate::limits::memory::PinnedMemory::default())
+            .open_account(String::new(), 1)
+            .empty_reservation();
         Arc::new(RequestScope {
             missing_permissions: MissingPermissions::default(),
             api_key: 0,

@@ -52,18 +52,48 @@ const MAX_RECLAIM_INTERVAL: Duration = Duration::from_millis(320);
 /// wait for each other.
 const STARVATION_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The error for a request that needs more than [`MemoryBudget::max_request_bytes`].
+/// The reason why a request cannot have more memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "the request needs more than {0} bytes of memory: send smaller requests, or raise the broker's --memory"
-)]
-pub struct RequestTooLarge(usize);
+pub enum ReserveError {
+    /// It needs more than [`MemoryBudget::max_request_bytes`].
+    #[error(
+        "the request needs more than {0} bytes of memory: send smaller requests, or raise the broker's --memory"
+    )]
+    TooLarge(usize),
+    /// It would have to wait, and those that wait already have too much [`PinnedMemory`].
+    #[error("too many requests are waiting for memory while topics change")]
+    TooMuchPinned,
+}
+
+/// The size of replaced versions of topics, which only the requests that have read them keep alive.
+/// No request can reserve it, because it does not know what will be replaced while it waits.
+#[derive(Clone, Debug, Default)]
+pub struct PinnedMemory(Arc<AtomicUsize>);
+
+/// A guard that counts as [`PinnedMemory`] until it is dropped.
+#[derive(Debug)]
+pub struct PinGuard(PinnedMemory, usize);
+
+impl PinnedMemory {
+    /// Counts `bytes` until the guard is dropped.
+    pub fn track(&self, bytes: usize) -> PinGuard {
+        self.0.fetch_add(bytes, Ordering::Relaxed);
+        PinGuard(self.clone(), bytes)
+    }
+}
+
+impl Drop for PinGuard {
+    fn drop(&mut self) {
+        self.0.0.fetch_sub(self.1, Ordering::Relaxed);
+    }
+}
 
 /// The memory that all clients of a broker share.
 #[derive(Debug)]
 pub struct MemoryBudget {
     capacity_bytes: usize,
     ledger: Mutex<Ledger>,
+    pinned: PinnedMemory,
 }
 
 /// A snapshot of a [`MemoryBudget`], for metrics.
@@ -172,7 +202,7 @@ struct Waiter {
 
 impl MemoryBudget {
     /// Creates a budget of `capacity_bytes`.
-    pub fn new(capacity_bytes: usize) -> Arc<Self> {
+    pub fn new(capacity_bytes: usize, pinned: PinnedMemory) -> Arc<Self> {
         let ledger = Ledger {
             capacity_bytes,
             used_bytes: 0,
@@ -186,7 +216,7 @@ impl MemoryBudget {
             reclaimed_at: Instant::now(),
             evictions: 0,
         };
-        Arc::new(Self { capacity_bytes, ledger: Mutex::new(ledger) })
+        Arc::new(Self { capacity_bytes, ledger: Mutex::new(ledger), pinned })
     }
 
     /// Returns how many idle connections of `connection_bytes` each a budget has room for, beside
@@ -208,6 +238,15 @@ impl MemoryBudget {
     /// Returns the size of the largest request frame, in bytes.
     pub fn max_frame_bytes(&self) -> usize {
         self.capacity_bytes / 6
+    }
+
+    /// Checks that another request may wait while it holds the current metadata.
+    ///
+    /// # Errors
+    /// Fails while earlier ones have pinned over a quarter of the budget's size.
+    pub fn check_may_wait(&self) -> Result<(), ReserveError> {
+        let has_room = self.pinned.0.load(Ordering::Relaxed) <= self.capacity_bytes / 4;
+        has_room.then_some(()).ok_or(ReserveError::TooMuchPinned)
     }
 
     /// Returns whether any request is waiting for memory.
@@ -526,7 +565,7 @@ impl Account {
     ///
     /// # Errors
     /// Fails if no request may have that much.
-    pub async fn reserve(self: &Arc<Self>, bytes: usize) -> Result<Reservation, RequestTooLarge> {
+    pub async fn reserve(self: &Arc<Self>, bytes: usize) -> Result<Reservation, ReserveError> {
         let reservation = self.empty_reservation();
         reservation.acquire(Purpose::Receive, bytes).await?;
         Ok(reservation)
@@ -615,7 +654,7 @@ impl Reservation {
     ///
     /// # Errors
     /// Fails if no request may have that much.
-    pub async fn grow(&self, bytes: usize) -> Result<(), RequestTooLarge> {
+    pub async fn grow(&self, bytes: usize) -> Result<(), ReserveError> {
         self.acquire(Purpose::Continue, bytes).await
     }
 
@@ -624,7 +663,7 @@ impl Reservation {
     ///
     /// # Errors
     /// Fails if no request may have that much.
-    pub async fn grow_out_of_turn(&self, bytes: usize) -> Result<(), RequestTooLarge> {
+    pub async fn grow_out_of_turn(&self, bytes: usize) -> Result<(), ReserveError> {
         let is_behind = bytes > SMALL_BYTES / 4
             && self.account.budget.lock().weights(self.account.id).1 > self.bytes() + SMALL_BYTES;
         self.acquire(if is_behind { Purpose::Receive } else { Purpose::Continue }, bytes).await
@@ -656,11 +695,14 @@ impl Reservation {
         is_reserved
     }
 
-    async fn acquire(&self, purpose: Purpose, bytes: usize) -> Result<(), RequestTooLarge> {
+    async fn acquire(&self, purpose: Purpose, bytes: usize) -> Result<(), ReserveError> {
         if bytes > self.max_growth_bytes() {
-            return Err(RequestTooLarge(self.account.budget.max_request_bytes()));
+            return Err(ReserveError::TooLarge(self.account.budget.max_request_bytes()));
         }
         if !self.try_acquire(purpose, bytes) {
+            if purpose == Purpose::Continue {
+                self.account.budget.check_may_wait()?;
+            }
             Box::pin(self.wait(purpose, bytes)).await;
         }
         Ok(())
@@ -736,7 +778,7 @@ mod tests {
 
     #[tokio::test]
     async fn heaviest_client_and_connection_wait_first() {
-        let budget = MemoryBudget::new(64 * MB);
+        let budget = MemoryBudget::new(64 * MB, PinnedMemory::default());
         let large = fill(&budget, "heavy", 2 * MB);
         let small = fill(&budget, "heavy", 100_000);
         let light = fill(&budget, "light", MB);
@@ -748,7 +790,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn released_memory_goes_to_lightest_client() {
-        let budget = MemoryBudget::new(64 * MB);
+        let budget = MemoryBudget::new(64 * MB, PinnedMemory::default());
         let (heavy, light) = (connect(&budget, "heavy"), connect(&budget, "light"));
         let held = heavy.empty_reservation();
         held.resize(64 * MB);
@@ -762,7 +804,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn canceled_waiter_leaks_nothing_even_if_it_was_served() {
-        let budget = MemoryBudget::new(64 * MB);
+        let budget = MemoryBudget::new(64 * MB, PinnedMemory::default());
         let account = connect(&budget, "a");
         for is_served in [false, true] {
             let held = account.empty_reservation();
@@ -791,7 +833,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn lighter_client_evicts_only_as_many_connections_as_it_needs() {
-        let budget = MemoryBudget::new(64 * MB);
+        let budget = MemoryBudget::new(64 * MB, PinnedMemory::default());
         let held = hold(&budget, "heavy", 30, 2 * MB);
         let _blocked: Vec<_> =
             held.iter().map(|it| it.account.blocked(BlockedOn::Transfer)).collect();
@@ -801,7 +843,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn equal_connections_are_evicted_only_if_their_client_has_stalled() {
-        let budget = MemoryBudget::new(64 * MB);
+        let budget = MemoryBudget::new(64 * MB, PinnedMemory::default());
         let held = hold(&budget, "a", 5, 12 * MB);
         let kinds =
             [BlockedOn::Transfer, BlockedOn::Transfer, BlockedOn::LongPoll, BlockedOn::Memory];
@@ -821,7 +863,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn requests_that_all_need_more_memory_finish_one_by_one() {
-        let budget = MemoryBudget::new(64 * MB);
+        let budget = MemoryBudget::new(64 * MB, PinnedMemory::default());
         let requests = fill(&budget, "a", MB).into_iter();
         let finish = |held: Reservation| async move { held.grow(25 * MB).await.unwrap() };
         futures_util::future::join_all(requests.map(finish)).await;
@@ -830,7 +872,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn requests_that_grow_in_steps_finish_beside_a_queue_of_new_ones() {
-        let budget = MemoryBudget::new(64 * MB);
+        let budget = MemoryBudget::new(64 * MB, PinnedMemory::default());
         let finish = |account: Arc<Account>| async move {
             let held = account.reserve(2 * MB).await.unwrap();
             for bytes in [7 * MB, 20 * MB] {
@@ -850,7 +892,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn pipelined_requests_leave_memory_for_the_first_to_finish() {
-        let budget = MemoryBudget::new(64 * MB);
+        let budget = MemoryBudget::new(64 * MB, PinnedMemory::default());
         let first = connect(&budget, "a").reserve(30_000).await.unwrap();
         let queue_next = || {
             let next = first.account.reserve(30_000).now_or_never()?.ok()?;
@@ -862,7 +904,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn deadlock_is_broken_by_as_few_evictions_as_possible() {
-        let budget = MemoryBudget::new(64 * MB);
+        let budget = MemoryBudget::new(64 * MB, PinnedMemory::default());
         let finish = |held: Reservation| async move {
             tokio::select! {
                 grown = held.grow(9 * MB) => grown.unwrap(),
@@ -876,7 +918,10 @@ mod tests {
 
     #[tokio::test]
     async fn request_that_can_never_fit_fails_instead_of_waiting() {
-        let held = connect(&MemoryBudget::new(64 * MB), "a").reserve(MB).await.unwrap();
-        assert_eq!(held.grow(32 * MB).await, Err(RequestTooLarge(32 * MB)));
+        let held = connect(&MemoryBudget::new(64 * MB, PinnedMemory::default()), "a")
+            .reserve(MB)
+            .await
+            .unwrap();
+        assert_eq!(held.grow(32 * MB).await, Err(ReserveError::TooLarge(32 * MB)));
     }
 }

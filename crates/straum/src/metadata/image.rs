@@ -10,6 +10,8 @@ use rpds::{HashTrieMapSync, RedBlackTreeMapSync};
 use straum_engine::{Command, Engine, RegisterVersion, WriteBatch, split_partition_log};
 use uuid::Uuid;
 
+use crate::convert::lossless_cast;
+use crate::limits::memory::PinnedMemory;
 use crate::metadata::acls::{AclOptions, Acls};
 use crate::metadata::client_quotas::ClientQuotas;
 use crate::metadata::cluster_version::ClusterVersion;
@@ -65,6 +67,7 @@ pub struct MetadataImage {
     total_partitions: u32,
     topics_version: u64,
     memory_bytes: u64,
+    pinned_memory: PinnedMemory,
     broker_configs: Arc<BrokerConfigs>,
     dynamic_configs_version: RegisterVersion,
     static_configs_version: RegisterVersion,
@@ -91,6 +94,7 @@ impl MetadataImage {
             total_partitions: 0,
             topics_version: 0,
             memory_bytes: 0,
+            pinned_memory: PinnedMemory::default(),
             broker_configs: Arc::default(),
             dynamic_configs_version: 0,
             static_configs_version: 0,
@@ -193,6 +197,11 @@ impl MetadataImage {
         self.memory_bytes
     }
 
+    /// Returns the counter of the memory that older images keep alive.
+    pub fn pinned_memory(&self) -> &PinnedMemory {
+        &self.pinned_memory
+    }
+
     /// Estimates by how many bytes a command would grow the image of `engine`.
     pub fn growth_bytes(&self, engine: &Engine, command: &Command<'_>) -> u64 {
         match *command {
@@ -227,7 +236,11 @@ impl MetadataImage {
         };
         if let Some(previous) = self.topics_by_name.get(name).cloned() {
             self.total_partitions -= previous.partition_count();
-            self.memory_bytes -= bytes(&previous);
+            let previous_bytes = bytes(&previous);
+            self.memory_bytes -= previous_bytes;
+            previous
+                .pin
+                .get_or_init(|| self.pinned_memory.track(lossless_cast(previous_bytes)).into());
             self.topics_by_id.remove_mut(&previous.id);
             self.topics_by_name.remove_mut(name);
         }

@@ -3,12 +3,13 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use serde::{Deserialize, Serialize};
 use straum_engine::{Command, RegisterVersion, StoredTopic, WriteBatch, partition_log};
 use uuid::Uuid;
 
+use crate::limits::memory::PinGuard;
 use crate::metadata::configs::{BrokerConfigs, ConfigMap, TopicConfigs};
 use crate::metadata::registers::{TOPIC_PREFIX, to_json};
 use crate::metrics::TopicTraffic;
@@ -47,6 +48,8 @@ pub struct Topic {
     /// This process's counters, which all versions of the topic share. They are not part of the
     /// state, and are kept here so that they need no lookup and are deleted with the topic.
     pub traffic: Arc<TopicTraffic>,
+    /// Accounts for this version's memory once a newer image has replaced it.
+    pub(super) pin: OnceLock<Arc<PinGuard>>,
 }
 
 /// The replicas that clients have asked for. Records are stored once and every broker serves every
@@ -148,14 +151,15 @@ impl Topic {
             replicas,
             logs,
             traffic,
+            pin: OnceLock::new(),
         })
     }
 
     #[cfg(test)]
     pub(crate) fn with_replicas(id: Uuid, replicas: ReplicaPlacement) -> Self {
         let (configs, replicas) = (TopicConfigs::default(), Arc::new(replicas));
-        let (logs, traffic) = Default::default();
-        Self { name: "t".into(), id, version: 1, configs, replicas, logs, traffic }
+        let (logs, traffic, pin) = Default::default();
+        Self { name: "t".into(), id, version: 1, configs, replicas, logs, traffic, pin }
     }
 
     /// Returns the number of partitions, from 1 to [`MAX_PARTITIONS`].

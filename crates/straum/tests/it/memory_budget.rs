@@ -5,13 +5,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kafka_protocol::error::ResponseError;
-use kafka_protocol::messages::AlterConfigsRequest;
 use kafka_protocol::messages::alter_configs_request::AlterConfigsResource;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
+use kafka_protocol::messages::incremental_alter_configs_request::AlterableConfig;
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
+use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
 use kafka_protocol::messages::{
-    DescribeConfigsRequest, FetchRequest, JoinGroupRequest, ListGroupsRequest, OffsetFetchRequest,
+    AlterConfigsRequest, DescribeConfigsRequest, FetchRequest, JoinGroupRequest, ListGroupsRequest,
+    OffsetFetchRequest, SyncGroupRequest,
 };
 use straum::api::server::ServerState;
 use straum::broker::BrokerOptions;
@@ -29,7 +31,7 @@ use crate::common::{
     topic_name,
 };
 use crate::quotas::alter_request;
-use crate::simulated::requests::create_partitions;
+use crate::simulated::requests::{create_partitions, join_group, metadata, set_config};
 
 /// The timeout for what must not be blocked. The requests that could block it wait longer.
 const TIMEOUT: Duration = Duration::from_secs(40);
@@ -125,6 +127,69 @@ async fn member_that_waits_for_rebalance_holds_no_request_memory() {
     };
     while server.broker.read(members).await.unwrap() != Some(2) {}
     wait_until(|| server.limits.memory.usage().used_bytes < 50_000).await;
+}
+
+#[tokio::test]
+async fn repeated_sync_is_not_answered_without_memory_for_the_assignment() {
+    let server = small_server();
+    let (memory, mut client) = (&server.limits.memory, Client::new(&server));
+    let joined = client.call(&join_group("g"), 2).await;
+    let sync = SyncGroupRequest::default()
+        .with_group_id(join_group("g").group_id)
+        .with_generation_id(joined.generation_id)
+        .with_member_id(joined.member_id.clone());
+    let assignment = SyncGroupRequestAssignment::default()
+        .with_member_id(joined.member_id)
+        .with_assignment(vec![0; 500_000].into());
+    assert_eq!(
+        client.call(&sync.clone().with_assignments(vec![assignment]), 2).await.error_code,
+        0
+    );
+    let hog = memory.open_account("hog".into(), 1).empty_reservation();
+
+    hog.resize(memory.capacity_bytes() - 400_000);
+    let refused = timeout(TIMEOUT, client.call(&sync, 2)).await.unwrap();
+    hog.resize(0);
+
+    assert_eq!(refused.error_code, ResponseError::CoordinatorNotAvailable.code());
+    assert_eq!(client.call(&sync, 2).await.assignment.len(), 500_000);
+}
+
+#[tokio::test]
+async fn no_more_requests_wait_once_too_many_old_versions_of_topics_are_held() {
+    let server = small_server();
+    let (memory, mut client) = (&server.limits.memory, Client::new(&server));
+    client.create_topic("t", 5_000, &[]).await;
+    let mut held = Vec::new();
+    while memory.check_may_wait().is_ok() {
+        assert!(held.len() < 100, "old versions are not counted");
+        held.push(server.broker.image());
+        client.call(&create_partitions("t", 5_000 + i32::try_from(held.len()).unwrap()), 3).await;
+    }
+    let hog = memory.open_account("hog".into(), 1).empty_reservation();
+    hog.resize(memory.capacity_bytes() - 400_000);
+
+    let response = timeout(TIMEOUT, client.try_call(&metadata("t", false), 9)).await.unwrap();
+
+    assert!(response.is_none());
+    drop(held);
+    wait_until(|| memory.check_may_wait().is_ok()).await;
+}
+
+#[tokio::test]
+async fn list_config_cannot_grow_beyond_a_string_of_the_protocol() {
+    let mut client = Client::new(&small_server());
+    client.create_topic("t", 1, &[]).await;
+    for (broker, error) in [(1, 0), (2, ResponseError::InvalidConfig.code())] {
+        let items: Vec<_> = (0..3_000).map(|partition| format!("{partition}:{broker}")).collect();
+        let config = AlterableConfig::default()
+            .with_name(str_bytes("leader.replication.throttled.replicas"))
+            .with_config_operation(2)
+            .with_value(Some(str_bytes(&items.join(","))));
+        let mut append = set_config((2, "t"), "", "");
+        append.resources[0].configs = vec![config];
+        assert_eq!(client.call(&append, 1).await.responses[0].error_code, error);
+    }
 }
 
 #[tokio::test]
