@@ -267,7 +267,8 @@ impl Replica {
 
     /// Proposes a write batch. Once it is durable and applied, [`ReplicaOutput::outcomes`] has one
     /// outcome per command, tagged with `token`. A replica's proposals take effect in call order,
-    /// except that [diskless](WriteBatch::set_diskless) and very large appends may be overtaken.
+    /// except with a database. There, appends may be overtaken by write batches without any, and
+    /// [diskless](WriteBatch::set_diskless) and very large ones also by appends to other logs.
     ///
     /// # Errors
     /// [`Rejection`]. The write batch is never journaled, and no outcome follows.

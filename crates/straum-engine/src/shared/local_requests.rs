@@ -1,4 +1,7 @@
 //! Requests from this replica's own clients: a queue, and the single commit group in flight.
+//!
+//! With a database, the queue can hold seconds' worth of appends. Other requests overtake them, so
+//! that a busy broker delays no offset commit, and does not miss its heartbeats.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -12,10 +15,6 @@ use crate::state::instances::FINAL_COMMIT_GROUP;
 /// The maximum total size of the queue, in bytes (64 MiB), unless it holds a single request.
 const MAX_QUEUED_BYTES: usize = 64 << 20;
 
-/// The size up to which the queue is exempt from backpressure, in bytes. A broker without much to
-/// append thus delays no heartbeat or offset commit.
-const MAX_EXEMPT_BYTES: usize = 16 << 10;
-
 #[derive(Debug)]
 pub(super) struct LocalRequestQueue {
     instance: u64,
@@ -23,19 +22,22 @@ pub(super) struct LocalRequestQueue {
     last_number: u64,
     /// The queued requests, keyed by arrival sequence number.
     queue: BTreeMap<u64, QueuedRequest>,
+    /// The queued requests that overtake those in `queue`, keyed likewise.
+    urgent: BTreeMap<u64, QueuedRequest>,
     /// The sequence numbers of queued requests that have a single token.
     sequence_by_token: HashMap<RequestToken, u64>,
     /// The sequence number of the next request.
     next_sequence: u64,
-    /// The total size of the queue, in bytes.
+    /// The total sizes of `queue` and of `urgent`, in bytes.
     queued_bytes: usize,
+    urgent_bytes: usize,
     sealed: Option<SealedCommitGroup>,
-    /// Whether the queued requests have to wait, unless they are small in total.
+    /// Whether the requests in `queue` have to wait.
     pub(super) has_backpressure: bool,
 }
 
 /// The commands of one request, or of several requests that must share a commit group.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct QueuedRequest {
     /// The token and command count of each request, in order.
     tokens: Vec<(RequestToken, usize)>,
@@ -66,9 +68,11 @@ impl LocalRequestQueue {
             profile,
             last_number: 0,
             queue: BTreeMap::new(),
+            urgent: BTreeMap::new(),
             sequence_by_token: HashMap::new(),
             next_sequence: 0,
             queued_bytes: 0,
+            urgent_bytes: 0,
             sealed: None,
             has_backpressure: false,
         }
@@ -82,12 +86,24 @@ impl LocalRequestQueue {
         body: Vec<u8>,
         commands: usize,
     ) -> Result<(), Rejection> {
-        if !self.queue.is_empty() && self.queued_bytes + body.len() > MAX_QUEUED_BYTES {
-            return Err(Rejection::NoCapacity(
-                "too many requests are waiting to be written to storage".into(),
-            ));
-        }
+        check_room(self.queued_bytes, &body)?;
         self.push_all(vec![(token, commands)], body);
+        Ok(())
+    }
+
+    /// Like [`push`](Self::push), for a request that may overtake those.
+    pub(super) fn push_urgent(
+        &mut self,
+        token: RequestToken,
+        body: Vec<u8>,
+        commands: usize,
+    ) -> Result<(), Rejection> {
+        check_room(self.urgent_bytes, &body)?;
+        self.urgent_bytes += body.len();
+        self.sequence_by_token.insert(token, self.next_sequence);
+        let request = QueuedRequest { tokens: vec![(token, commands)], body };
+        self.urgent.insert(self.next_sequence, request);
+        self.next_sequence += 1;
         Ok(())
     }
 
@@ -109,11 +125,9 @@ impl LocalRequestQueue {
 
     /// Cancels a request, unless it is already in a commit group.
     pub(super) fn cancel(&mut self, token: RequestToken) {
-        if let Some(sequence) = self.sequence_by_token.remove(&token)
-            && let Some(request) = self.queue.remove(&sequence)
-        {
-            self.queued_bytes -= request.body.len();
-        }
+        let Some(sequence) = self.sequence_by_token.remove(&token) else { return };
+        self.queued_bytes -= self.queue.remove(&sequence).map_or(0, |it| it.body.len());
+        self.urgent_bytes -= self.urgent.remove(&sequence).map_or(0, |it| it.body.len());
     }
 
     /// Returns whether any request is in flight, or ready to be.
@@ -122,7 +136,7 @@ impl LocalRequestQueue {
     }
 
     fn may_seal(&self) -> bool {
-        !self.queue.is_empty() && (!self.has_backpressure || self.queued_bytes <= MAX_EXEMPT_BYTES)
+        !(self.urgent.is_empty() && (self.queue.is_empty() || self.has_backpressure))
     }
 
     pub(super) fn pending_forward(&self) -> Option<PendingForward> {
@@ -149,19 +163,14 @@ impl LocalRequestQueue {
     }
 
     fn seal_queued_requests(&mut self) -> SealedCommitGroup {
-        let mut body = Vec::new();
-        let mut tokens = Vec::new();
-        while let Some(request) = self.queue.first_entry()
-            && (body.is_empty()
-                || body.len() + request.get().body.len() <= self.profile.max_group_bytes())
-        {
-            let request = request.remove();
-            for (token, _) in &request.tokens {
-                self.sequence_by_token.remove(token);
-            }
-            self.queued_bytes -= request.body.len();
-            body.extend_from_slice(&request.body);
-            tokens.extend(request.tokens);
+        let (mut group, max_bytes) = (QueuedRequest::default(), self.profile.max_group_bytes());
+        self.urgent_bytes -= take_requests(&mut self.urgent, max_bytes, &mut group);
+        if !self.has_backpressure && group.body.len() <= max_bytes {
+            self.queued_bytes -= take_requests(&mut self.queue, max_bytes, &mut group);
+        }
+        let QueuedRequest { tokens, body } = group;
+        for (token, _) in &tokens {
+            self.sequence_by_token.remove(token);
         }
         debug_assert_eq!(
             self.queued_bytes,
@@ -202,6 +211,32 @@ impl LocalRequestQueue {
             outcomes.extend(results.map(|outcome| (*token, *outcome)));
         }
     }
+}
+
+fn check_room(queued_bytes: usize, body: &[u8]) -> Result<(), Rejection> {
+    if queued_bytes > 0 && queued_bytes + body.len() > MAX_QUEUED_BYTES {
+        let reason = "too many requests are waiting to be written to storage";
+        return Err(Rejection::NoCapacity(reason.into()));
+    }
+    Ok(())
+}
+
+/// Moves the oldest requests to `group`: at least one, and then as many as fit in `max_bytes`.
+/// Returns their size.
+fn take_requests(
+    queue: &mut BTreeMap<u64, QueuedRequest>,
+    max_bytes: usize,
+    group: &mut QueuedRequest,
+) -> usize {
+    let start = group.body.len();
+    while let Some(request) = queue.first_entry()
+        && (group.body.len() == start || group.body.len() + request.get().body.len() <= max_bytes)
+    {
+        let request = request.remove();
+        group.body.extend_from_slice(&request.body);
+        group.tokens.extend(request.tokens);
+    }
+    group.body.len() - start
 }
 
 #[cfg(test)]

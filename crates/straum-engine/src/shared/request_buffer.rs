@@ -107,8 +107,11 @@ impl RequestBuffer {
         let mut body = Vec::new();
         write_batch.encode(&mut body);
         let is_empty = self.buffered_bytes == 0;
-        let is_large =
-            body.len() > MAX_DATABASE_REQUEST_BYTES && write_batch.appended_logs().next().is_some();
+        let has_appends = write_batch.appended_logs().next().is_some();
+        if self.profile.has_database() && !has_appends && !write_batch.is_diskless {
+            return local.push_urgent(token, body, write_batch.len());
+        }
+        let is_large = has_appends && body.len() > MAX_DATABASE_REQUEST_BYTES;
         let may_overtake = !is_large
             && match self.profile {
                 JournalProfile::Bucket => false,

@@ -5,7 +5,7 @@
 use super::format::CommitGroup;
 use super::rewriting::segment_location;
 use super::segments::{SEGMENT_LIST_REGISTER, SegmentList, SegmentTracker};
-use super::{MILLISECOND_NS, PutResponse, Replica, SECOND_NS};
+use super::{MILLISECOND_NS, PutResponse, Replica};
 use crate::command::write_batch::WriteBatch;
 use crate::command::{Command, MAX_VALUE_BYTES, RegisterVersion};
 use crate::objects::location::ObjectLocation;
@@ -15,18 +15,15 @@ use crate::sorted::file::SortedSegment;
 /// Approximately how long a replica waits to take over an upload after a peer has failed.
 const FAILOVER_TAKEOVER_NS: u64 = 200 * MILLISECOND_NS;
 
-/// With a database, requests wait for an upload once this many segments are queued behind it.
+/// With a database, appends wait for an upload once this many segments are queued behind it.
 const BACKPRESSURE_SEGMENTS: u64 = 2;
-
-/// How long requests wait for one upload. If it takes longer, the storage is probably down.
-const MAX_BACKPRESSURE_NS: u64 = 3 * SECOND_NS;
 
 /// The progress of uploading and listing the frozen segment.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SegmentUpload {
     first_position: Position,
     stage: SegmentUploadStage,
-    /// The time at which requests stop waiting for it, once they have begun to.
+    /// The time at which appends stop waiting for it, once they have begun to.
     backpressure_end_ns: Option<u64>,
 }
 
@@ -85,18 +82,23 @@ impl Replica {
         }
     }
 
-    /// Returns whether requests have to wait for the upload. A database can accept entries faster
+    /// Returns whether appends have to wait for the upload. A database can accept entries faster
     /// than segments. Each segment would then be larger than the last, and all of it is in memory.
+    /// They stop waiting when a peer would take over, because the storage is then probably down.
     fn needs_backpressure(&mut self, now_ns: u64) -> bool {
-        let is_behind = self.queued_segments().all >= BACKPRESSURE_SEGMENTS;
-        let end_ns = &mut self.segment_upload.backpressure_end_ns;
-        is_behind && now_ns < *end_ns.get_or_insert(now_ns + MAX_BACKPRESSURE_NS)
+        let end_ns = now_ns + self.upload_timeout_ns();
+        self.queued_segments().all >= BACKPRESSURE_SEGMENTS
+            && now_ns < *self.segment_upload.backpressure_end_ns.get_or_insert(end_ns)
+    }
+
+    fn upload_timeout_ns(&self) -> u64 {
+        let size_bytes = self.applied.segment_tracker().map_or(0, SegmentTracker::frozen_bytes);
+        self.profile.segment_takeover_ns(size_bytes)
     }
 
     fn wait_for_peer_upload(&mut self, now_ns: u64, generation: u32) {
         // Duplicates of a slow upload would slow it further.
-        let size_bytes = self.applied.segment_tracker().map_or(0, SegmentTracker::frozen_bytes);
-        let timeout_ns = self.profile.segment_takeover_ns(size_bytes);
+        let timeout_ns = self.upload_timeout_ns();
         let deadline_ns = now_ns + self.latency.rng.jitter(timeout_ns);
         self.segment_upload.stage = SegmentUploadStage::Waiting { deadline_ns, generation };
     }
@@ -286,8 +288,20 @@ mod tests {
     #[test]
     fn appends_do_not_wait_long_for_a_stalled_upload() {
         let mut journal = SlowUploads::with_appends(6);
-        assert_eq!(journal.run(0) + journal.run(MAX_BACKPRESSURE_NS - 1), 3);
-        assert!(journal.replica.poll().timeout_at_ns <= Some(MAX_BACKPRESSURE_NS));
-        assert_eq!(journal.run(MAX_BACKPRESSURE_NS), 3);
+        assert_eq!(journal.run(0), 3);
+        let end_ns = journal.replica.upload_timeout_ns();
+        assert_eq!(journal.run(end_ns - 1), 0);
+        assert!(journal.replica.poll().timeout_at_ns <= Some(end_ns));
+        assert_eq!(journal.run(end_ns), 3);
+    }
+
+    #[test]
+    fn other_writes_overtake_appends_that_wait() {
+        let mut journal = SlowUploads::with_appends(6);
+        journal.run(0);
+        let heartbeat = Command::SetRegister { name: "broker", value: Some(b"") };
+        journal.replica.propose(0, 6, &heartbeat.into()).unwrap();
+        assert_eq!(journal.run(0), 1);
+        assert!(journal.replica.engine().register("broker").is_some());
     }
 }
