@@ -378,6 +378,9 @@ impl BlockingObjectStore for Store {
     }
 
     fn prefetch(&self, location: ObjectLocation, range: Range<u64>) {
+        if !self.cache.has_room_to_prefetch() {
+            return;
+        }
         let end = range.end.div_ceil(cache::BLOCK_BYTES);
         let mut first = range.start / cache::BLOCK_BYTES;
         while first < end && !range.is_empty() {

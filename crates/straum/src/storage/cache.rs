@@ -76,6 +76,11 @@ impl BlockCache {
         self.blocks.set_capacity(self.blocks.capacity().min(bytes));
     }
 
+    /// Returns whether prefetched blocks are likely to be read before they are evicted.
+    pub(super) fn has_room_to_prefetch(&self) -> bool {
+        self.blocks.capacity() >= DATABASE_CACHE_BYTES
+    }
+
     /// Caches an object that was just written, because waiting fetches are about to read it.
     pub(super) fn insert(&self, location: ObjectLocation, object: &Bytes) {
         let size: usize = lossless_cast(BLOCK_BYTES);
@@ -104,7 +109,7 @@ impl BlockCache {
         for (pos, guard) in guards {
             let [from, to] =
                 [pos, pos + BLOCK_BYTES].map(|pos| bytes.len().min(lossless_cast(pos - start)));
-            guard.insert(bytes.slice(from..to)).ok();
+            guard.insert(Bytes::copy_from_slice(&bytes[from..to])).ok();
         }
     }
 
