@@ -498,7 +498,8 @@ struct ResponseWriter<'a, W> {
 }
 
 impl<W: AsyncWrite + Unpin> ResponseWriter<'_, W> {
-    /// Awaits a future, flushing the buffered responses first if it is not ready.
+    /// Awaits a future, and meanwhile flushes the buffered responses if it is not ready. A client
+    /// that does not read them must not suspend a request, which may hold locks and metadata.
     async fn flush_while_waiting<T>(
         &mut self,
         mut future: Pin<&mut impl Future<Output = T>>,
@@ -508,8 +509,9 @@ impl<W: AsyncWrite + Unpin> ResponseWriter<'_, W> {
             output = &mut future => return Ok(output),
             () = std::future::ready(()), if !self.buffer.is_empty() => {}
         }
-        self.flush_buffer().await?;
-        Ok(future.await)
+        let ((), output) =
+            tokio::try_join!(biased; self.flush_buffer(), async { Ok(future.await) })?;
+        Ok(output)
     }
 
     async fn write_response(

@@ -12,16 +12,20 @@ use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
 use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
 use kafka_protocol::messages::{
-    AlterConfigsRequest, DescribeConfigsRequest, FetchRequest, JoinGroupRequest, ListGroupsRequest,
-    OffsetFetchRequest, SyncGroupRequest,
+    AlterConfigsRequest, ApiVersionsRequest, DescribeConfigsRequest, FetchRequest,
+    JoinGroupRequest, ListGroupsRequest, OffsetFetchRequest, SyncGroupRequest,
 };
 use straum::api::server::ServerState;
+use straum::api::session::Session;
 use straum::broker::BrokerOptions;
 use straum::limits::memory::CONNECTION_BYTES;
 use straum::limits::shares::{MIN_MEMORY_BYTES, MemoryShares};
 use straum::metadata::registers::set_register;
+use straum::net::connection;
+use straum::net::listener::{ListenerConfig, anonymous_client};
 use straum::protocol::compression::Codec;
 use straum_engine::{Engine, WriteBatch};
+use tokio::io::{AsyncWriteExt, duplex};
 use tokio::time::{sleep, timeout};
 
 use crate::clustered::ClusteredBroker;
@@ -174,6 +178,27 @@ async fn no_more_requests_wait_once_too_many_old_versions_of_topics_are_held() {
     assert!(response.is_none());
     drop(held);
     wait_until(|| memory.check_may_wait().is_ok()).await;
+}
+
+#[tokio::test]
+async fn request_runs_although_its_client_does_not_read_earlier_responses() {
+    let server = small_server();
+    let mut client = Client::new(&server);
+    client.create_topic("t", 1, &[]).await;
+    let (_unread, output) = duplex(1);
+    let (mut sender, input) = duplex(1 << 10);
+    let address = "127.0.0.1:1".parse().unwrap();
+    let session = Session::new(anonymous_client(&ListenerConfig::default(), address, address));
+    let requests = [
+        encode_frame(&ApiVersionsRequest::default(), 0, 1),
+        encode_frame(&create_partitions("t", 2), 3, 2),
+    ];
+    sender.write_all(&requests.concat()).await.unwrap();
+    let serving = connection::serve(&server, (input, output), session);
+    tokio::select! {
+        _ = serving => panic!("the connection was closed"),
+        () = wait_until(|| server.broker.image().total_partitions() == 2) => {}
+    }
 }
 
 #[tokio::test]
