@@ -10,6 +10,9 @@ use base64::engine::general_purpose::STANDARD;
 
 use crate::metadata::credentials::{ScramCredential, secure_random};
 
+/// The maximum size of a `client-first-message`, in bytes. An exchange keeps four copies of it.
+const MAX_FIRST_BYTES: usize = 4 * 1024;
+
 /// A parsed `client-first-message`.
 #[derive(Debug)]
 pub struct ClientFirstMessage<'a> {
@@ -43,7 +46,7 @@ impl<'a> ClientFirstMessage<'a> {
     /// Parses a message. Returns `None` if it is malformed, or if the authorization id differs from
     /// the username.
     pub fn parse(message: &'a [u8]) -> Option<Self> {
-        let message = str::from_utf8(message).ok()?;
+        let message = str::from_utf8(message).ok().filter(|it| it.len() <= MAX_FIRST_BYTES)?;
         let (authorization_id, bare) = message.strip_prefix("n,")?.split_once(',')?;
         let (user, rest) = bare.strip_prefix("n=")?.split_once(",r=")?;
         let user = unescape_username(user).filter(|user| !user.contains(char::is_control))?;
@@ -132,6 +135,7 @@ mod tests {
         assert_eq!(user("n,,n=a=2Cb=3Dc=3D2C,r=x,more=1").as_deref(), Some("a,b=c=2C"));
         assert_eq!(user("n,a=a=2Cb,n=a=2Cb,r=x").as_deref(), Some("a,b"));
         assert_eq!(user("n,,n=Zoë,r=x").as_deref(), Some("Zoë"));
+        assert_eq!(user(&format!("n,,n=a,r={}", "x".repeat(MAX_FIRST_BYTES))), None);
         let invalid = [
             "n,a=admin,n=a,r=x",
             "n,a=,n=a,r=x",
