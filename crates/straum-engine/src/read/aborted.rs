@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::search::LogSearch;
-use super::{ColdLogId, ColdStorage, Payloads};
+use super::{ChunkSlice, ColdLogId, ColdStorage, Payloads};
 use crate::bytes::ByteReader;
 use crate::chunk::budget::{LogBudget, ReadBudget};
 use crate::chunk::threshold::SearchThreshold;
@@ -80,6 +80,12 @@ impl AbortedIndexEntry {
 }
 
 impl AbortedTransactionSearch {
+    /// Returns the size of the index entries that the plan has copied, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        let copies = self.recent.chunk_slices().filter(|it| matches!(it, ChunkSlice::Copied(_)));
+        copies.map(|slice| slice.bytes().len()).sum()
+    }
+
     /// Returns whether [`execute`](Self::execute) may have to do I/O, and may therefore block.
     pub fn needs_io(&self) -> bool {
         self.cold.is_some()

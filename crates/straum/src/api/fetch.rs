@@ -414,6 +414,7 @@ impl FetchPlan {
             // Records from storage are copied into the response.
             bytes +=
                 lossless_cast::<_, usize>(read.records.size_bytes()) << u8::from(read.needs_io());
+            bytes += read.search_bytes();
             remote_reads += usize::from(read.is_remote());
             excess_bytes = excess_bytes.max(lossless_cast(read.records.max_excess_bytes()));
         }
@@ -642,7 +643,7 @@ fn locate_topic_records(
 
 /// Locates a partition's records. Large batches stay on disk until the response is written. An
 /// error fails only this partition. If there is no memory for its aborted transactions, whose number
-/// the plan cannot know, the records are left to the next fetch.
+/// the plan cannot know, the client is told to retry.
 fn locate_partition_records(
     health: &StorageHealth,
     memory: &Reservation,
@@ -650,7 +651,14 @@ fn locate_partition_records(
     partition: PartitionFetchResult<TransactionalReadPlan>,
 ) -> PartitionFetchResult<LocatedPayloads> {
     let planned_bytes = partition.records.as_ref().map_or(0, |read| read.records.size_bytes());
+    let reserve = |aborted: &[_]| {
+        let negligible_bytes = ELEMENT_BYTES / 2 + lossless_cast::<_, usize>(planned_bytes / 4);
+        memory.try_grow((aborted.len() * ABORTED_BYTES).saturating_sub(negligible_bytes))
+    };
     let (error, read) = match partition.records.map(TransactionalReadPlan::locate).transpose() {
+        Ok(Some((_, aborted))) if !reserve(&aborted) => {
+            (Some(ResponseError::NotLeaderOrFollower), None)
+        }
         Ok(read) => (partition.error, read),
         Err(reason) => {
             health.report_corruption(&reason);
@@ -659,11 +667,7 @@ fn locate_partition_records(
             (Some(ResponseError::KafkaStorageError), None)
         }
     };
-    let has_memory = |(_, aborted): &(_, Vec<_>)| {
-        let negligible_bytes = ELEMENT_BYTES / 2 + lossless_cast::<_, usize>(planned_bytes / 4);
-        memory.try_grow((aborted.len() * ABORTED_BYTES).saturating_sub(negligible_bytes))
-    };
-    let (records, aborted) = read.filter(has_memory).unzip();
+    let (records, aborted) = read.unzip();
     PartitionFetchResult {
         index: partition.index,
         error,

@@ -818,7 +818,8 @@ impl<'a> Exchange<'a> {
 /// Returns the memory that [`read_and_select`] needs, in bytes.
 fn read_bytes(read: &TransactionalReadPlan) -> usize {
     let bytes = 3 * read.records.size_bytes().max(read.records.max_excess_bytes());
-    lossless_cast::<_, usize>(bytes) + usize::from(read.is_remote()) * READ_THREAD_BYTES
+    let thread_bytes = usize::from(read.is_remote()) * READ_THREAD_BYTES;
+    lossless_cast::<_, usize>(bytes) + read.search_bytes() + thread_bytes
 }
 
 /// Runs a planned read, on a blocking thread if it needs I/O, and completes the selection. The

@@ -61,12 +61,12 @@ pub enum ReserveError {
     )]
     TooLarge(usize),
     /// It would have to wait, and those that wait already have too much [`PinnedMemory`].
-    #[error("too many requests are waiting for memory while topics change")]
+    #[error("too many requests are waiting for memory while the metadata changes")]
     TooMuchPinned,
 }
 
-/// The size of replaced versions of topics, which only the requests that have read them keep alive.
-/// No request can reserve it, because it does not know what will be replaced while it waits.
+/// The size of replaced versions of topics and group configs, which only the requests that have
+/// read them keep alive. No request can reserve it, because it does not know what will be replaced while it waits.
 #[derive(Clone, Debug, Default)]
 pub struct PinnedMemory(Arc<AtomicUsize>);
 

@@ -11,7 +11,7 @@ use straum_engine::{Command, Engine, RegisterVersion, WriteBatch, split_partitio
 use uuid::Uuid;
 
 use crate::convert::lossless_cast;
-use crate::limits::memory::PinnedMemory;
+use crate::limits::memory::{PinGuard, PinnedMemory};
 use crate::metadata::acls::{AclOptions, Acls};
 use crate::metadata::client_quotas::ClientQuotas;
 use crate::metadata::cluster_version::ClusterVersion;
@@ -55,6 +55,8 @@ struct GroupOverrides {
     settings: OnceLock<GroupSettings>,
     version: RegisterVersion,
     memory_bytes: u64,
+    /// Accounts for this version's memory once a newer image has replaced it.
+    pin: OnceLock<Arc<PinGuard>>,
 }
 
 /// The cluster's metadata as of one position in the journal.
@@ -168,6 +170,7 @@ impl MetadataImage {
                     settings: OnceLock::new(),
                     version,
                     memory_bytes,
+                    pin: OnceLock::new(),
                 })
             };
             let overrides = stored.map(decode).transpose().map_err(unreadable)?;
@@ -254,7 +257,11 @@ impl MetadataImage {
     }
 
     fn set_group_overrides(&mut self, id: &str, overrides: Option<GroupOverrides>) {
-        self.memory_bytes -= self.group_overrides.get(id).map_or(0, |old| old.memory_bytes);
+        if let Some(old) = self.group_overrides.get(id) {
+            self.memory_bytes -= old.memory_bytes;
+            old.pin
+                .get_or_init(|| self.pinned_memory.track(lossless_cast(old.memory_bytes)).into());
+        }
         self.group_overrides.remove_mut(id);
         if let Some(overrides) = overrides {
             self.memory_bytes += overrides.memory_bytes;

@@ -29,6 +29,11 @@ impl TransactionalReadPlan {
             || self.aborted.as_ref().is_some_and(AbortedTransactionSearch::is_remote)
     }
 
+    /// Returns the memory of the search for aborted transactions, in bytes.
+    pub fn search_bytes(&self) -> usize {
+        self.aborted.as_ref().map_or(0, AbortedTransactionSearch::memory_bytes)
+    }
+
     /// Reads the records, and the aborted transactions among them.
     ///
     /// # Errors
