@@ -298,6 +298,13 @@ enum Access {
     Create,
 }
 
+/// Returns whether a location is a path. A mistyped URL must not become a local directory.
+fn is_path(location: &str) -> bool {
+    let prefixes = ["s3:", "gs:", "az:", "file:", "postgres:", "postgresql:", "host="];
+    let is_url = prefixes.iter().any(|prefix| location.starts_with(prefix));
+    !is_url && !location.contains("://") && !location.contains("password=")
+}
+
 /// Opens a location, and returns it with a name that has no password.
 fn open(
     location: &str,
@@ -308,7 +315,7 @@ fn open(
     if is_memory_url(location) {
         return Err(StorageError::Memory);
     }
-    if !location.contains("://") && !location.contains("password=") {
+    if is_path(location) {
         if journal.is_some() {
             return Err(UrlError::Combination.into());
         }
@@ -364,5 +371,18 @@ fn record_format() -> RecordFormat {
         },
         // Its real retention is unknown.
         topic_metadata: br#"{"retention.bytes":"-1","retention.ms":"-1"}"#.to_vec(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mistyped_url_is_not_a_path() {
+        assert!(is_path("backup-2026-12-27T09:00") && is_path("./s3:bucket"));
+        for location in ["s3:bucket/backup", "postgres:/db/straum", "host=db dbname=straum"] {
+            assert!(!is_path(location), "{location}");
+        }
     }
 }
