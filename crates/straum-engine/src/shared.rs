@@ -267,8 +267,9 @@ impl Replica {
 
     /// Proposes a write batch. Once it is durable and applied, [`ReplicaOutput::outcomes`] has one
     /// outcome per command, tagged with `token`. A replica's proposals take effect in call order,
-    /// except with a database. There, appends may be overtaken by write batches without any, and
-    /// [diskless](WriteBatch::set_diskless) and very large ones also by appends to other logs.
+    /// except with a database. There, those with appends and those without keep only their own
+    /// order, and [diskless](WriteBatch::set_diskless) and very large appends may be overtaken by
+    /// appends to other logs.
     ///
     /// # Errors
     /// [`Rejection`]. The write batch is never journaled, and no outcome follows.

@@ -79,8 +79,8 @@ impl WriteBatch {
     }
 
     /// Sets whether the payloads bypass a journal that is in a database, and go straight to object
-    /// storage. Such a write batch takes effect after all earlier ones, but later ones that do not
-    /// append to its logs may overtake it. Other journals ignore this.
+    /// storage. Such a write batch takes effect after all earlier appends, but later ones that do
+    /// not append to its logs may overtake it. Other journals ignore this.
     pub fn set_diskless(&mut self, is_diskless: bool) {
         self.is_diskless = is_diskless;
     }

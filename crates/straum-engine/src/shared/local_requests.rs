@@ -162,10 +162,11 @@ impl LocalRequestQueue {
         self.sealed.is_some()
     }
 
+    /// Takes requests from both queues, so that neither starves the other.
     fn seal_queued_requests(&mut self) -> SealedCommitGroup {
         let (mut group, max_bytes) = (QueuedRequest::default(), self.profile.max_group_bytes());
         self.urgent_bytes -= take_requests(&mut self.urgent, max_bytes, &mut group);
-        if !self.has_backpressure && group.body.len() <= max_bytes {
+        if !self.has_backpressure {
             self.queued_bytes -= take_requests(&mut self.queue, max_bytes, &mut group);
         }
         let QueuedRequest { tokens, body } = group;
@@ -230,7 +231,8 @@ fn take_requests(
 ) -> usize {
     let start = group.body.len();
     while let Some(request) = queue.first_entry()
-        && (group.body.len() == start || group.body.len() + request.get().body.len() <= max_bytes)
+        && let taken_bytes = group.body.len() - start
+        && (taken_bytes == 0 || taken_bytes + request.get().body.len() <= max_bytes)
     {
         let request = request.remove();
         group.body.extend_from_slice(&request.body);
@@ -262,6 +264,17 @@ mod tests {
         assert!(matches!(push_append(&mut local, 2, 1), Err(Rejection::NoCapacity(_))));
         local.cancel(1);
         push_append(&mut local, 3, 1).unwrap();
+    }
+
+    #[test]
+    fn large_urgent_requests_do_not_starve_appends() {
+        let mut local = LocalRequestQueue::new(1, JournalProfile::Database);
+        for token in [1, 2] {
+            push_append(&mut local, token, 1).unwrap();
+            local.push_urgent(10 + token, vec![0; 1 << 20], 1).unwrap();
+        }
+        local.seal();
+        assert_eq!(local.sealed.unwrap().tokens, [(11, 1), (1, 1), (2, 1)]);
     }
 
     #[test]

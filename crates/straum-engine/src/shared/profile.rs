@@ -25,8 +25,8 @@ impl JournalProfile {
         self != Self::Bucket
     }
 
-    /// Returns the maximum size of a commit group, in bytes, apart from its first append, and
-    /// unless its first request alone is larger.
+    /// Returns the maximum size of a commit group, in bytes, unless its first request alone is
+    /// larger. With a database, appends and other requests may each have this size.
     pub(super) fn max_group_bytes(self) -> usize {
         if self.has_database() { 512 << 10 } else { 128 << 10 }
     }

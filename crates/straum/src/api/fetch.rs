@@ -643,7 +643,7 @@ fn locate_topic_records(
 
 /// Locates a partition's records. Large batches stay on disk until the response is written. An
 /// error fails only this partition. If there is no memory for its aborted transactions, whose number
-/// the plan cannot know, the client is told to retry.
+/// the plan cannot know, that error is a retriable one.
 fn locate_partition_records(
     health: &StorageHealth,
     memory: &Reservation,

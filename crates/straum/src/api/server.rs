@@ -115,7 +115,7 @@ impl ServerState {
             tracing::warn!("shutting down before all clients have read their responses");
         }
         if !matches!(deregistered, Ok(Ok(()))) {
-            tracing::warn!("shutting down without deregistering: storage is unavailable");
+            tracing::warn!("shutting down without deregistering: storage is slow or unavailable");
         }
     }
 }
