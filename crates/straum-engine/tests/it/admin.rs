@@ -480,9 +480,11 @@ fn late_upload_of_an_overtaken_copy_does_no_harm() {
 
 #[test]
 fn copy_reports_corruption_although_its_source_keeps_growing() {
-    let (source, mut journal, mut workload) = populate(false, 5, 10);
+    let (source, mut journal, _) = populate(false, 5, 0);
+    // Each attempt copies the growing log first, since it is the older one.
+    journal.append(&topic_log(1, 0), b"p0");
     journal.append(&topic_log(2, 1), b"p0 corrupt");
-    workload.run(&mut journal, 20);
+    (0..150).for_each(|_| _ = journal.append(&topic_log(1, 0), b"p0"));
     let (name, mut bytes, pos) = (source.files().into_iter().filter(|it| it.0.contains(".sorted")))
         .find_map(|(name, bytes)| {
             let pos = bytes.windows(7).position(|window| window == b"corrupt")?;
@@ -495,7 +497,7 @@ fn copy_reports_corruption_although_its_source_keeps_growing() {
     let append = |_, _| {
         let (journal, appends) = &mut *writer.lock().unwrap();
         *appends += 1;
-        assert!(*appends < 200, "the copy does not end");
+        assert!(*appends < 50, "the copy does not end");
         journal.append(&topic_log(1, 0), b"p0");
     };
 
