@@ -177,14 +177,18 @@ async fn list(client: &Client, output: &mut Output) -> Result {
 }
 
 async fn describe(client: &Client, output: &mut Output, id: &str) -> Result {
+    let group = match client.describe_group(id).await {
+        Err(error) if !error.is_not_found() => return Err(error.into()),
+        group => group,
+    };
     // Kafka has group configs only from 4.0 on, and they need a permission of their own.
     let mut configs = client.describe_configs(ConfigResource::Group(id)).await.ok();
     if let Some(configs) = &mut configs {
         configs.retain(|config| config.source == ConfigSource::Group);
     }
     let has_configs = configs.as_ref().is_some_and(|configs| !configs.is_empty());
-    let group = &match client.describe_group(id).await {
-        Err(error) if error.is_not_found() && has_configs => {
+    let group = &match group {
+        Err(error) if has_configs => {
             let note = "Its configs are stored, and apply once its first member has joined";
             return Err(AdminError::from(error).with_note(note));
         }
