@@ -107,7 +107,7 @@ impl<'a> AdminOperation<'a> {
     }
 
     /// Waits until no other large write batch is in flight. A small request can rewrite a large
-    /// register, so many at once would fill the memory and the journal's queue, only to conflict.
+    /// register, and concurrent ones would fill the memory and the journal's queue, only to conflict.
     async fn wait_for_turn(&self) -> Result<MutexGuard<'a, ()>, ApiError> {
         let server = &self.call.server;
         let may_wait = server.limits.memory.check_may_wait().is_ok();

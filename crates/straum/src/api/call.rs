@@ -71,7 +71,7 @@ impl RequestContext {
     }
 
     /// Reserves the memory of a coordinator's response. A small request can have a large response,
-    /// which must not wait for memory once it exists. If there is none, it is dropped: after
+    /// which must not wait for memory once it exists. Without memory, it is dropped: after
     /// `COORDINATOR_NOT_AVAILABLE`, members rejoin or send a full heartbeat, which gets it again.
     fn reserve_response<A: ResponseBody>(&self, response: A) -> Result<A, ResponseError> {
         let (bytes, memory) =

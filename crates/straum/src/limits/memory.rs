@@ -66,7 +66,8 @@ pub enum ReserveError {
 }
 
 /// The size of replaced versions of topics and group configs, which only the requests that have
-/// read them keep alive. No request can reserve it, because it does not know what will be replaced while it waits.
+/// read them keep alive. No request can reserve it, because it does not know what will be
+/// replaced while it waits.
 #[derive(Clone, Debug, Default)]
 pub struct PinnedMemory(Arc<AtomicUsize>);
 

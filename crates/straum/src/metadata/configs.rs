@@ -2,8 +2,7 @@
 //! override, the dynamic broker config, the static broker config, and Kafka's default.
 
 use std::borrow::Cow;
-use std::collections::HashSet;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::str::FromStr;
 use std::sync::Arc;
