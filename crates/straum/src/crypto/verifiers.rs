@@ -20,9 +20,12 @@ use super::p521::all_algorithms;
 use super::truststore::{Truststore, parse};
 use super::{provider, public_key};
 
-/// The number of a client's intermediate certificates that are considered, as in Java. Each can cost
-/// a signature verification before the client is authenticated.
+/// The maximum number of a client's intermediate certificates, as in Java. Each can cost a signature
+/// verification before the client is authenticated.
 const MAX_INTERMEDIATES: usize = 10;
+
+/// The maximum total size of a client's certificates, in bytes. Its connection keeps them all.
+const MAX_CHAIN_BYTES: usize = 16 << 10;
 
 /// The maximum size of the issuer names in a certificate request, in bytes. Java rejects a handshake
 /// message above 32 KiB.
@@ -63,6 +66,10 @@ pub(crate) fn explain_rejection(error: &Error) -> Option<&'static str> {
                 "it, or an intermediate, has an unsupported critical extension, such as \
                  certificatePolicies. Reissue it without marking the extension critical, or add \
                  the certificate itself to the truststore"
+            }
+            webpki::Error::MaximumPathDepthExceeded => {
+                "its chain is too long. Send only the intermediate certificates that lead to the \
+                 CA: at most 10, and 16 KiB in total"
             }
             _ => return None,
         },
@@ -157,14 +164,14 @@ impl ServerCertVerifier for ServerVerifier {
     }
 }
 
-/// Returns the first [`MAX_INTERMEDIATES`], with one for each subject. `webpki` would try every
-/// order of certificates that have the same.
-fn limit_chain<'a>(intermediates: &[CertificateDer<'a>]) -> Vec<CertificateDer<'a>> {
+/// Returns the first certificate of each subject. `webpki` would try every order of certificates
+/// that have the same.
+fn deduplicate<'a>(intermediates: &[CertificateDer<'a>]) -> Vec<CertificateDer<'a>> {
     let mut subjects = HashSet::new();
     let has_new_subject = |certificate: &&CertificateDer<'_>| {
         parse(certificate).is_some_and(|it| subjects.insert(it.subject().as_raw().to_vec()))
     };
-    intermediates.iter().take(MAX_INTERMEDIATES).filter(has_new_subject).cloned().collect()
+    intermediates.iter().filter(has_new_subject).cloned().collect()
 }
 
 /// Verifies the certificate of a client that sends one. Whether it must send one is decided after
@@ -205,11 +212,16 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
+        let bytes = intermediates.iter().chain([certificate]).map(|it| it.len()).sum::<usize>();
+        if intermediates.len() > MAX_INTERMEDIATES || bytes > MAX_CHAIN_BYTES {
+            let cause = Arc::new(webpki::Error::MaximumPathDepthExceeded);
+            return Err(CertificateError::Other(OtherError(cause)).into());
+        }
         if self.truststore.is_pinned(certificate, now)? {
             return Ok(ClientCertVerified::assertion());
         }
         let chains = self.chains.as_ref().ok_or(CertificateError::UnknownIssuer)?;
-        chains.verify_client_cert(certificate, &limit_chain(intermediates), now)
+        chains.verify_client_cert(certificate, &deduplicate(intermediates), now)
     }
 
     fn verify_tls12_signature(
@@ -366,7 +378,19 @@ mod tests {
     #[test]
     fn chain_has_one_intermediate_per_subject() {
         let [ca, other] = ["ca", "p521-ca"].map(load::<CertificateDer<'_>>);
-        assert_eq!(limit_chain(&[ca.clone(), ca.clone(), other.clone()]), [ca, other]);
+        assert_eq!(deduplicate(&[ca.clone(), ca.clone(), other.clone()]), [ca, other]);
+    }
+
+    #[test]
+    fn long_or_large_chain_is_rejected_even_for_a_pinned_certificate() {
+        let (verifier, now) = (ClientVerifier::new(truststore(&["v1"])), Year2100.current_time());
+        for (count, bytes, is_accepted) in [(10, 1_000, true), (11, 1, false), (1, 17_000, false)] {
+            let padding = vec![CertificateDer::from(vec![0; bytes]); count];
+            match verifier.verify_client_cert(&load("v1"), &padding, now.unwrap()) {
+                Ok(_) => assert!(is_accepted, "{count} of {bytes} bytes"),
+                Err(error) => assert!(!is_accepted && explain_rejection(&error).is_some()),
+            }
+        }
     }
 
     #[test]
