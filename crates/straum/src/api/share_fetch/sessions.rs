@@ -131,14 +131,16 @@ impl ShareSessions {
         if state.memory.as_ref().is_some_and(|(memory, _)| memory.bytes() >= bytes) {
             return true;
         }
-        state.memory = None;
+        // Any connection may continue a session, but a reservation would keep a closed one charged.
+        let owner = state.memory.take().map(|(memory, _)| Arc::clone(memory.account()));
+        let account = owner.as_ref().unwrap_or(call.scope.memory.account());
         let headroom_bytes = self.broker.memory().clients_bytes / 8;
         if bytes > SMALL_SESSION_BYTES && bytes + headroom_bytes > self.memory.available_permits() {
             return false;
         }
         let Ok(permits) = u32::try_from(bytes) else { return false };
         let permit = Arc::clone(&self.memory).try_acquire_many_owned(permits);
-        state.memory = call.scope.memory.account().try_reserve_spare(bytes).zip(permit.ok());
+        state.memory = account.try_reserve_spare(bytes).zip(permit.ok());
         state.memory.is_some()
     }
 

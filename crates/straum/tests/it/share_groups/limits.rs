@@ -1,6 +1,7 @@
 //! ACLs, quotas, the memory budget and a full disk, as share consumers see them.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use kafka_protocol::error::ResponseError::{
@@ -8,11 +9,13 @@ use kafka_protocol::error::ResponseError::{
     TopicAuthorizationFailed,
 };
 use straum::broker::BrokerOptions;
+use straum::limits::memory::CONNECTION_BYTES;
 use straum::metadata::acl_binding::{Operation, PatternType, ResourceType};
 use straum::metadata::registers::set_register;
 use straum::net::listener::{ListenerConfig, accept_connections};
 use straum_engine::{Engine, StateSize};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::time::{sleep, timeout};
 
 use super::membership::heartbeat;
 use super::queue::{ACCEPT, OFFSET_RESET, Queue, RELEASE, acquired, partition};
@@ -181,6 +184,25 @@ async fn large_idle_sessions_leave_memory_for_requests_and_for_small_sessions() 
     let memory = &queue.servers[0].limits.memory;
     assert!(idle.len() > 100 && memory.usage().used_bytes < memory.capacity_bytes() / 4);
     assert_eq!(queue.consumer(0, "b").await.poll().await, [(0, 0, 1)]);
+}
+
+#[tokio::test]
+async fn session_keeps_no_memory_of_another_connection_that_has_continued_it() {
+    let mut queue = Queue::create(&[in_memory_server()], 0).await;
+    let mut owner = queue.consumer(0, "a").await;
+    let request = owner.fetch_request(&[]).with_max_wait_ms(0);
+    assert_eq!(owner.client.call(&request.clone().with_topics(vec![]), 1).await.error_code, 0);
+    let memory = &queue.servers[0].limits.memory;
+    let max_bytes = memory.usage().used_bytes + CONNECTION_BYTES / 2;
+    let mut other = Client::new(&queue.servers[0]);
+    assert_eq!(other.call(&request.with_share_session_epoch(1), 1).await.error_code, 0);
+    drop(other);
+    let released = async {
+        while memory.usage().used_bytes > max_bytes {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(Duration::from_secs(30), released).await.unwrap();
 }
 
 #[tokio::test]
