@@ -54,8 +54,8 @@ const MAX_HEDGE_DELAY: Duration = Duration::from_secs(3);
 /// The rate that is assumed until a transfer of a similar size has been measured.
 const INITIAL_BYTES_PER_SECOND: u64 = 4 << 20;
 
-/// The maximum number of hedges for one attempt.
-const MAX_HEDGES: u32 = 3;
+/// The maximum number of hedges in flight for one attempt.
+const MAX_HEDGES: usize = 3;
 
 /// The budget for hedges in flight. A hedge takes one permit, and one more per MiB, up to
 /// [`MAX_PERMITS_PER_HEDGE`]: only one large hedge runs at a time, and small ones still fit.
@@ -146,26 +146,31 @@ impl RetryingClient {
         }
     }
 
-    /// Sends a request, and sends it again while it is overdue. Returns the first response, or the
-    /// last error. Until then all attempts go on, so a slow transfer loses no progress.
+    /// Sends a request, and sends it again while the first attempt is overdue. Returns the first
+    /// response, or the last error. The first attempt goes on, so a slow transfer loses no progress.
     async fn send_with_hedges(&self, request: &Request) -> Result<HttpResponse, AttemptError> {
-        let mut attempts = FuturesUnordered::new();
-        attempts.push(self.attempt(request, None));
-        let mut sent_at = Instant::now();
-        let mut hedges_left = if request.is_assembly() { 0 } else { MAX_HEDGES };
+        let started_at = Instant::now();
+        let attempt = |permit: Option<_>| async move {
+            // A hedge that hangs must make way for another, and each gets about twice as long.
+            let is_hedge = permit.is_some();
+            let max_upload_time = if is_hedge { started_at.elapsed() } else { Duration::MAX };
+            (is_hedge, self.attempt(request, max_upload_time, permit).await)
+        };
+        let mut attempts = FuturesUnordered::from_iter([attempt(None)]);
+        let (mut sent_at, mut may_hedge) = (started_at, !request.is_assembly());
         loop {
             match timeout(HEDGE_CHECK_INTERVAL, attempts.next()).await {
-                Ok(Some(Err(_))) if !attempts.is_empty() => {}
-                Ok(Some(result)) => return result,
-                _ if hedges_left > 0 => {
+                Ok(Some((is_hedge, Err(_)))) if !attempts.is_empty() => may_hedge &= is_hedge,
+                Ok(Some((_, result))) => return result,
+                _ if may_hedge && attempts.len() <= MAX_HEDGES => {
                     let Some(permit) = self.admit_hedge(request, sent_at) else { continue };
-                    if hedges_left < MAX_HEDGES {
+                    if sent_at > started_at {
                         let (kind, url) = (request.kind, request.url());
                         warn!(?kind, url, "waiting for object storage, which is slow to respond");
                     }
                     self.metrics.record_store_hedge(request.kind);
-                    attempts.push(self.attempt(request, Some(permit)));
-                    (sent_at, hedges_left) = (Instant::now(), hedges_left - 1);
+                    attempts.push(attempt(Some(permit)));
+                    sent_at = Instant::now();
                 }
                 _ => {}
             }
@@ -188,11 +193,12 @@ impl RetryingClient {
     async fn attempt(
         &self,
         request: &Request,
+        max_upload_time: Duration,
         _hedge_permit: Option<SemaphorePermit<'_>>,
     ) -> Result<HttpResponse, AttemptError> {
         self.metrics.record_store_request(request.kind, request.http.body().content_length());
         let sent_at = Instant::now();
-        let result = self.send(request).await;
+        let result = self.send(request, max_upload_time).await;
         self.metrics.record_store_latency(request.kind, sent_at.elapsed());
         if let Err(error) = &result {
             self.metrics.record_store_failure(request.kind);
@@ -209,11 +215,16 @@ impl RetryingClient {
         result
     }
 
-    async fn send(&self, request: &Request) -> Result<HttpResponse, AttemptError> {
+    async fn send(
+        &self,
+        request: &Request,
+        max_upload_time: Duration,
+    ) -> Result<HttpResponse, AttemptError> {
         let stall_timeout = if request.is_assembly() { ASSEMBLY_TIMEOUT } else { STALL_TIMEOUT };
         let upload_time = transfer_time(request.http.body().content_length(), MIN_BYTES_PER_SECOND);
         let response = self.client.execute(request.http.clone());
-        let (head, body) = within(stall_timeout + upload_time, response).await?.into_parts();
+        let limit = stall_timeout + upload_time.min(max_upload_time);
+        let (head, body) = within(limit, response).await?.into_parts();
         let size = body.size_hint().lower();
         let body = watch_body(body, stall_timeout, request.kind, self.metrics.clone());
         if is_failure(head.status) {

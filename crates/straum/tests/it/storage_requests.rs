@@ -245,8 +245,18 @@ async fn slow_link_is_not_flooded_with_hedges() {
         let puts = join_all((0..4).map(|_| client.put(&path, object.clone().into()))).await;
         assert!(puts.iter().all(Result::is_ok));
     }
-    // The budget allows one hedge in the first round. After that, the latency is known.
-    assert_eq!([s3.metric("hedges"), s3.metric("failures")], [1, 0]);
+    // The budget allows one hedge at a time in the first round. After that, the latency is known.
+    assert_eq!([s3.metric("hedges"), s3.metric("failures")], [3, 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_upload_recovers_from_hedges_that_hang_too() {
+    for (hanging, seconds) in [(1, 4), (2, 20), (4, 120)] {
+        let s3 = FakeS3::new(move |index| (index < hanging).then_some(Fault::Delay(HANG)));
+        let (client, path) = (s3.client(), Path::from("object"));
+        let put = client.put(&path, vec![0; 8 << 20].into());
+        timeout(seconds * SECOND, put).await.unwrap().unwrap();
+    }
 }
 
 /// The journal repeats a request about once per second, without cancelling the earlier ones.
