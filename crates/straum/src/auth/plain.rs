@@ -2,7 +2,7 @@
 //! Verification takes milliseconds, so its concurrency is limited and successes are cached.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use ring::hmac;
 use tokio::sync::Semaphore;
@@ -28,7 +28,7 @@ pub fn parse_message(message: &[u8]) -> Option<(&str, &[u8])> {
 /// A password verifier that caches successful checks.
 #[derive(Debug)]
 pub struct PasswordVerifier {
-    permits: Semaphore,
+    permits: Arc<Semaphore>,
     /// A random HMAC key that never leaves this process.
     key: Option<hmac::Key>,
     /// An HMAC of each user's credential and verified password.
@@ -38,7 +38,8 @@ pub struct PasswordVerifier {
 impl Default for PasswordVerifier {
     fn default() -> Self {
         let key = secure_random::<32>().map(|key| hmac::Key::new(hmac::HMAC_SHA256, &key));
-        Self { permits: Semaphore::new(MAX_CONCURRENT_CHECKS), key, verified: Mutex::default() }
+        let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_CHECKS));
+        Self { permits, key, verified: Mutex::default() }
     }
 }
 
@@ -59,13 +60,14 @@ impl PasswordVerifier {
         if tag.as_ref().is_some_and(is_cached) {
             return true;
         }
-        let Ok(_permit) = self.permits.acquire().await else { return false };
+        let Ok(permit) = Arc::clone(&self.permits).acquire_owned().await else { return false };
         if tag.as_ref().is_some_and(is_cached) {
             return true; // A concurrent check has just verified it.
         }
         let password = Secret::from(password);
-        let is_valid =
-            run_blocking(move || credential.verify_password(&password)).await.unwrap_or(false);
+        // The check goes on if the client hangs up, so it owns the permit.
+        let check = run_blocking(move || (credential.verify_password(&password), permit)).await;
+        let is_valid = check.as_ref().is_ok_and(|(is_valid, _)| *is_valid);
         if let Some(tag) = tag.filter(|_| is_valid) {
             verified().insert(user.to_owned(), tag);
         }
