@@ -86,8 +86,12 @@ function prettyPrint(value) {
   } catch {
     return value.text
   }
-  return indentJson(value.text)
+  const indented = indentJson(value.text)
+  return indented.length <= MAX_INDENTED_LENGTH ? indented : value.text
 }
+
+/** Indentation can make a value 80 times as long, and a browser lays out about a megabyte per second. */
+const MAX_INDENTED_LENGTH = 2_000_000
 
 /** The maximum indentation depth. A small value can nest 100,000 levels deep, which would make the output quadratic in size. */
 const MAX_DEPTH = 40
