@@ -294,6 +294,17 @@ impl<'a> Command<'a> {
         }
     }
 
+    /// Returns the log that the command appends a payload to if it succeeds.
+    pub(crate) fn appended_log(&self) -> Option<&'a str> {
+        match *self {
+            Self::Append(append) | Self::AppendRef(PayloadRef { append, .. }) => Some(append.log),
+            Self::Share(ShareCommand {
+                action: ShareAction::Archive { dead_letters, .. }, ..
+            }) => dead_letters.map(|letters| letters.log),
+            _ => None,
+        }
+    }
+
     /// Returns the log in which a share group may have more to acquire if the command succeeds.
     pub(crate) fn target_share_log(&self) -> Option<&'a str> {
         match *self {

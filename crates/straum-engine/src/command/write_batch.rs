@@ -201,12 +201,9 @@ impl WriteBatch {
         })
     }
 
-    /// Returns the log of each append.
+    /// Returns the log of each append, including those of dead letters.
     pub(crate) fn appended_logs(&self) -> impl Iterator<Item = &str> {
-        self.commands().filter_map(|command| match command {
-            Command::Append(append) => Some(append.log),
-            _ => None,
-        })
+        self.commands().filter_map(|command| command.appended_log())
     }
 
     /// Encodes a write batch that has passed [`validate`](Self::validate).

@@ -50,12 +50,7 @@ pub(super) enum WriteClass {
 impl WriteClass {
     pub(super) fn of(commands: &[Command<'_>], may_use_reserve: bool) -> Self {
         let class = |command: &Command<'_>| match command {
-            Command::Append(_)
-            | Command::AppendRef(_)
-            | Command::Share(ShareCommand {
-                action: ShareAction::Archive { dead_letters: Some(_), .. },
-                ..
-            }) => Self::Append,
+            _ if command.appended_log().is_some() => Self::Append,
             Command::DeleteTopic { .. } | Command::DeleteLog { .. } | Command::Truncate { .. } => {
                 Self::Deletion
             }

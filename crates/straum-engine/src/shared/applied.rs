@@ -130,9 +130,9 @@ impl AppliedState {
             if self.is_commit_group_settled(group.instance, group.number) {
                 continue;
             }
-            let results = self.apply_commit_group(group)?;
+            let (results, has_appends) = self.apply_commit_group(group)?;
             bytes.all += group.body.len() as u64;
-            if !results.iter().any(|outcome| matches!(outcome, Outcome::Appended(_))) {
+            if !has_appends {
                 bytes.without_payloads += group.body.len() as u64;
             }
             on_applied(group, &results);
@@ -150,8 +150,12 @@ impl AppliedState {
         Ok(())
     }
 
-    fn apply_commit_group(&mut self, group: &CommitGroup<'_>) -> Result<Vec<Outcome>, Rejection> {
-        let (mut results, mut object_range) = (Vec::new(), None);
+    /// Returns the outcome of each command, and whether any of them is an append.
+    fn apply_commit_group(
+        &mut self,
+        group: &CommitGroup<'_>,
+    ) -> Result<(Vec<Outcome>, bool), Rejection> {
+        let (mut results, mut object_range, mut has_appends) = (Vec::new(), None, false);
         for DecodedWriteBatch { conditions, commands } in group.write_batches() {
             let conditions_hold = self.state().satisfies_conditions(&conditions);
             for command in &commands {
@@ -177,10 +181,11 @@ impl AppliedState {
                     self.changes.share_logs.extend(command.target_share_log().map(Box::from));
                     self.changes.registers.extend(command.target_register().map(Box::from));
                 }
+                has_appends |= command.appended_log().is_some();
                 results.push(result);
             }
         }
         self.engine.state_mut().instances.mark_applied(group.instance, group.number, object_range);
-        Ok(results)
+        Ok((results, has_appends))
     }
 }

@@ -64,7 +64,7 @@ const MAX_FREEZE_DELAY: u64 = 16;
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct CommandVolume {
     pub(crate) all: u64,
-    /// The part in commit groups that append nothing.
+    /// The part in commit groups without any append.
     pub(crate) without_payloads: u64,
 }
 

@@ -22,7 +22,10 @@ use straum_engine::admin::StoredEntry;
 use straum_engine::shared::{
     JournalEnd, JournalProfile, ObjectLocation, PutResponse, entry_checksum,
 };
-use straum_engine::{Append, Command, Position, WriteBatch};
+use straum_engine::{
+    Append, Command, DeadLetters, Position, ShareAction, ShareCommand, ShareRanges, Transition,
+    WriteBatch,
+};
 use tokio::time::sleep;
 
 use super::Simulation;
@@ -388,6 +391,24 @@ fn journal_is_bounded_while_the_bucket_is_down_and_other_writes_continue() {
         let response = simulation.call(1, request("t", "resumed"), 9).unwrap();
         response.responses[0].partition_responses[0].error_code == 0
     });
+}
+
+#[test]
+fn dead_letters_count_as_appends_while_the_bucket_is_down() {
+    let mut scenario = Scenario::new(JournalProfile::DatabaseAndBucket, None);
+    (1..=3).for_each(|port| scenario.simulation.set_store_read_only(port, true));
+    let (server, payload) = (scenario.simulation.server(1), &vec![0; 3 << 20]);
+    let (log, mut buffer) = (&partition_log_name(&server, "other"), Vec::new());
+    let action = ShareAction::Archive {
+        ranges: ShareRanges::encode(&[(0..1, Transition::Archive)], &mut buffer),
+        dead_letters: Some(DeadLetters { log, payload, count: 1 }),
+    };
+    let archive = Command::Share(ShareCommand { group: "g", log, action });
+    let mut is_accepted = |command: Command<'_>| {
+        scenario.simulation.wait_for(server.broker.propose(command.into())).is_ok()
+    };
+    assert!((0..30).any(|_| !is_accepted(archive)));
+    assert!(is_accepted(set_register("test", b"")));
 }
 
 #[test]
