@@ -458,6 +458,10 @@ impl Replica {
         match message {
             PeerMessage::Announce { position, entry } => {
                 self.handle_peer_entry(now_ns, peer, position, entry)?;
+                // This replica puts its internal groups itself, but a busy peer can win every race.
+                self.apply_fetched_entries(now_ns);
+                let groups = self.pool.copy_internal(now_ns, self.forward_timeout_ns());
+                self.send_commit_groups(now_ns, peer, &groups);
             }
             PeerMessage::Forward(group) if self.identity.is_some() => {
                 self.pool.add(&group, &self.applied);
@@ -988,6 +992,10 @@ impl Replica {
             self.local_requests.set_pending_forward(Some(PendingForward { to: peer, deadline_ns }));
             groups.push(local);
         }
+        self.send_commit_groups(now_ns, peer, &groups);
+    }
+
+    fn send_commit_groups(&mut self, now_ns: u64, peer: Peer, groups: &[Arc<[u8]>]) {
         for group in groups.iter().filter_map(|bytes| CommitGroup::decode(&mut ByteReader(bytes))) {
             self.send_to_peer(now_ns, peer, PeerMessage::Forward(group));
         }

@@ -27,8 +27,10 @@ struct PooledCommitGroup {
     bytes: Arc<[u8]>,
     /// Whether it only updates the segment list.
     is_list_update: bool,
-    /// Whether this replica generated it, to update the segment list or to terminate an instance.
+    /// Whether a replica generated it, to update the segment list or to terminate an instance.
     is_internal: bool,
+    /// The time before which no further copy of it is forwarded.
+    next_copy_at_ns: u64,
 }
 
 impl CommitGroupPool {
@@ -40,6 +42,18 @@ impl CommitGroupPool {
     /// lost.
     pub(super) fn has_internal_commit_group(&self) -> bool {
         self.groups.iter().any(|pooled| pooled.is_internal)
+    }
+
+    /// Returns the internal commit groups that are due to be forwarded. They stay in the pool, and
+    /// are due again after `interval_ns`.
+    pub(super) fn copy_internal(&mut self, now_ns: u64, interval_ns: u64) -> Vec<Arc<[u8]>> {
+        let due =
+            self.groups.iter_mut().filter(|it| it.is_internal && it.next_copy_at_ns <= now_ns);
+        due.map(|pooled| {
+            pooled.next_copy_at_ns = now_ns + interval_ns;
+            Arc::clone(&pooled.bytes)
+        })
+        .collect()
     }
 
     /// Takes all commit groups, to forward them. If one is lost, its sender puts it after a
@@ -80,6 +94,7 @@ impl CommitGroupPool {
             bytes,
             is_list_update,
             is_internal,
+            next_copy_at_ns: 0,
         });
     }
 

@@ -205,18 +205,20 @@ mod tests {
     use crate::objects::InMemoryObjectStore;
     use crate::shared::{
         Effect, GetResponse, JournalProfile, MAX_SEGMENT_LIST_BYTES, ObjectStorageSettings,
-        PacingSettings, ReplicaSettings,
+        PacingSettings, Peer, ReplicaSettings,
     };
 
     /// A replica whose entries are stored at once, and whose segments only when a test says so.
     struct SlowUploads {
         replica: Replica,
         uploading: Option<ObjectLocation>,
+        /// Whether its puts of entries go unanswered.
+        loses_races: bool,
+        sent: Vec<Arc<[u8]>>,
     }
 
     impl SlowUploads {
-        /// Starts a replica, and proposes appends that each fill a segment.
-        fn with_appends(count: u64) -> Self {
+        fn new(instance: u64) -> Self {
             let objects = ObjectStorageSettings {
                 object_store: Arc::new(InMemoryObjectStore::default()),
                 profile: JournalProfile::Database,
@@ -226,19 +228,25 @@ mod tests {
                 segment_list_bytes: MAX_SEGMENT_LIST_BYTES,
             };
             let settings = ReplicaSettings {
-                instance: 1,
+                instance,
                 identity: JournalId::new([1; 16]),
                 peer_count: 0,
                 seed: 1,
                 pacing: PacingSettings { min_wait_ns: 0, max_wait_ns: 0, idle_timeout_ns: 0 },
                 objects: Some(objects),
             };
-            let (mut replica, payload) = (Replica::new(&settings, 0), vec![0; 400_000]);
+            let replica = Replica::new(&settings, 0);
+            Self { replica, uploading: None, loses_races: false, sent: Vec::new() }
+        }
+
+        /// Starts a replica, and proposes appends that each fill a segment.
+        fn with_appends(count: u64) -> Self {
+            let (mut journal, payload) = (Self::new(1), vec![0; 400_000]);
             for token in 0..count {
                 let append = Command::Append(Append::new("log", &payload));
-                replica.propose(0, token, &append.into()).unwrap();
+                journal.replica.propose(0, token, &append.into()).unwrap();
             }
-            Self { replica, uploading: None }
+            journal
         }
 
         /// Handles all effects, and returns the number of appends that completed.
@@ -254,7 +262,9 @@ mod tests {
                 for effect in output.effects {
                     match effect {
                         Effect::Put { location: location @ ObjectLocation::Entry(_), .. } => {
-                            self.replica.handle_put(now_ns, location, PutResponse::Created);
+                            if !self.loses_races {
+                                self.replica.handle_put(now_ns, location, PutResponse::Created);
+                            }
                         }
                         Effect::Put { location, .. } => self.uploading = Some(location),
                         Effect::Get { location } => {
@@ -265,7 +275,7 @@ mod tests {
                                 GetResponse::NotFound,
                             );
                         }
-                        Effect::SendMessage { .. } => {}
+                        Effect::SendMessage { bytes, .. } => self.sent.push(bytes),
                     }
                 }
             }
@@ -293,6 +303,34 @@ mod tests {
         assert_eq!(journal.run(end_ns - 1), 0);
         assert!(journal.replica.poll().timeout_at_ns <= Some(end_ns));
         assert_eq!(journal.run(end_ns), 3);
+    }
+
+    #[test]
+    fn replica_that_loses_every_race_still_updates_the_list_and_writes() {
+        let mut journals = [1, 2].map(SlowUploads::new);
+        let write = || Command::SetRegister { name: "test", value: Some(b"") }.into();
+        for journal in &mut journals {
+            journal.replica.add_peer(0, Peer(0));
+            journal.run(0);
+        }
+        let [near, far] = &mut journals;
+        far.loses_races = true;
+        far.replica.propose_segment_list(&SegmentList::default());
+        far.replica.propose(0, 0, &write()).unwrap();
+        let mut completed = 0;
+        for round in 0..10 {
+            let now_ns = round * MILLISECOND_NS;
+            near.replica.propose(now_ns, round, &write()).unwrap();
+            near.run(now_ns);
+            for message in near.sent.drain(..) {
+                far.replica.handle_message(now_ns, Peer(0), &message).unwrap();
+            }
+            completed += far.run(now_ns);
+            for message in far.sent.drain(..) {
+                near.replica.handle_message(now_ns, Peer(0), &message).unwrap();
+            }
+        }
+        assert_eq!((far.replica.segment_list_version() > 0, completed), (true, 1));
     }
 
     #[test]
