@@ -5,7 +5,7 @@
 use super::format::CommitGroup;
 use super::rewriting::segment_location;
 use super::segments::{SEGMENT_LIST_REGISTER, SegmentList, SegmentTracker};
-use super::{MILLISECOND_NS, PutResponse, Replica};
+use super::{MAX_QUEUED_SEGMENTS, MILLISECOND_NS, PutResponse, Replica};
 use crate::command::write_batch::WriteBatch;
 use crate::command::{Command, MAX_VALUE_BYTES, RegisterVersion};
 use crate::objects::location::ObjectLocation;
@@ -84,11 +84,14 @@ impl Replica {
 
     /// Returns whether appends have to wait for the upload. A database can accept entries faster
     /// than segments. Each segment would then be larger than the last, and all of it is in memory.
-    /// They stop waiting when a peer would take over, because the storage is then probably down.
+    /// They stop waiting when a peer would take over, because the storage is then probably down,
+    /// and wait again once new ones are rejected.
     fn needs_backpressure(&mut self, now_ns: u64) -> bool {
         let end_ns = now_ns + self.upload_timeout_ns();
-        self.queued_segments().all >= BACKPRESSURE_SEGMENTS
-            && now_ns < *self.segment_upload.backpressure_end_ns.get_or_insert(end_ns)
+        let queued = self.queued_segments().all;
+        queued >= MAX_QUEUED_SEGMENTS
+            || queued >= BACKPRESSURE_SEGMENTS
+                && now_ns < *self.segment_upload.backpressure_end_ns.get_or_insert(end_ns)
     }
 
     fn upload_timeout_ns(&self) -> u64 {

@@ -17,6 +17,7 @@ use straum_engine::{
     WriteBatch,
 };
 use tokio::runtime::Handle;
+use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
@@ -139,6 +140,8 @@ pub struct SharedJournal {
     refusing_peers: Vec<i32>,
     /// Garbage collection candidates, and the barrier after which their references are known.
     gc_candidates: Option<(RequestToken, Vec<ObjectLocation>)>,
+    /// The latest upload of a segment. The replica needs only one at a time.
+    segment_upload: Option<AbortHandle>,
     is_rewriting: bool,
     rewrite_at_ns: u64,
     gc_at_ns: u64,
@@ -212,6 +215,7 @@ impl SharedJournal {
             peers: PeerConnections::default(),
             refusing_peers: Vec::new(),
             gc_candidates: None,
+            segment_upload: None,
             is_rewriting: false,
             rewrite_at_ns: limits.rewrite_pause_ns(),
             gc_at_ns: limits.gc_interval_ns,
@@ -535,10 +539,16 @@ impl SharedJournal {
                 self.put_entry(bytes, now_ns);
             }
             Effect::Put { location, bytes } => {
-                self.runtime.spawn(async move {
+                let upload = self.runtime.spawn(async move {
                     let response = store.objects.put(location, bytes).await;
                     events.send(StorageEvent::Put(location, response)).ok();
                 });
+                // One that a peer has taken over could hang for minutes, with its segment in memory.
+                if matches!(location, ObjectLocation::Segment { .. })
+                    && let Some(previous) = self.segment_upload.replace(upload.abort_handle())
+                {
+                    previous.abort();
+                }
             }
             Effect::Get { location: ObjectLocation::Entry(position) } => {
                 let applied = self.replica.journal_end();

@@ -27,6 +27,9 @@ pub(crate) struct FaultyStore {
     pub(crate) ignores_if_match: bool,
     /// Whether every put fails.
     pub(crate) is_read_only: AtomicBool,
+    /// Whether every put hangs. Each holds a clone of `hanging_puts` meanwhile.
+    pub(crate) hangs_on_put: AtomicBool,
+    pub(crate) hanging_puts: Arc<()>,
     /// Whether every put and get fails.
     pub(crate) is_unreachable: AtomicBool,
     /// How far the store's clock lags behind real time.
@@ -60,6 +63,10 @@ impl ObjectStore for FaultyStore {
         self.check_reachable().await?;
         if self.is_read_only.load(Ordering::Relaxed) {
             return Err(Error::Generic { store: "FaultyStore", source: "read-only".into() });
+        }
+        if self.hangs_on_put.load(Ordering::Relaxed) {
+            let _counted = Arc::clone(&self.hanging_puts);
+            std::future::pending::<()>().await;
         }
         let ignores_precondition = match options.mode {
             PutMode::Create => self.ignores_if_none_match,

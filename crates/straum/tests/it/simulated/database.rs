@@ -69,6 +69,8 @@ struct Model {
     lagging_standby: Option<Server>,
     /// The number of the next commits whose responses are lost.
     lost_responses: usize,
+    /// The time that it takes to write one mebibyte of an entry.
+    time_per_mebibyte: Duration,
     broken_rule: Option<Rule>,
 }
 
@@ -154,6 +156,8 @@ impl Connection {
 
 impl JournalStore for Connection {
     fn append(&self, end: JournalEnd, entry: Bytes) -> BoxFuture<'_, PutResponse> {
+        let size = u32::try_from(entry.len()).unwrap();
+        let write_time = self.database.model().time_per_mebibyte * size / (1 << 20);
         let append = move |server: &mut Server, broken_rule| {
             if server.entries.contains_key(&end.position)
                 || !server.has_history(end) && broken_rule != Some(Rule::Predecessor)
@@ -163,7 +167,10 @@ impl JournalStore for Connection {
             server.entries.insert(end.position, entry);
             PutResponse::Created
         };
-        Box::pin(async {
+        Box::pin(async move {
+            if !write_time.is_zero() {
+                sleep(write_time).await;
+            }
             self.commit(Rule::CleanCommit, append).await.unwrap_or(PutResponse::Unknown)
         })
     }
@@ -427,7 +434,19 @@ fn broker_without_the_bucket_abandons_a_segment_that_a_peer_has_uploaded() {
 }
 
 #[test]
-fn queued_records_do_not_use_up_the_room_for_other_writes_while_the_bucket_is_down() {
+fn uploads_that_hang_do_not_pile_up() {
+    let mut scenario = Scenario::new(JournalProfile::DatabaseAndBucket, None);
+    let store = scenario.simulation.store(1);
+    store.hangs_on_put.store(true, Ordering::Relaxed);
+    for _ in 0..3 {
+        (0..9).for_each(|_| assert_eq!(scenario.produce_mebibyte(), 0));
+        scenario.simulation.advance(Duration::from_secs(15));
+    }
+    assert_eq!(Arc::strong_count(&store.hanging_puts) - 1, 1);
+}
+
+#[test]
+fn queued_records_wait_for_the_bucket_and_leave_room_for_other_writes() {
     let mut scenario = Scenario::new(JournalProfile::DatabaseAndBucket, None);
     let (log, payload) =
         (partition_log_name(&scenario.simulation.server(1), "other"), vec![0; 3 << 20]);
@@ -438,7 +457,45 @@ fn queued_records_do_not_use_up_the_room_for_other_writes_while_the_bucket_is_do
         writes.extend((0..20).map(|_| scenario.simulation.server(port).broker.propose(append())));
     }
     let results = scenario.simulation.wait_for(futures_util::future::join_all(writes));
-    assert!(results.iter().all(Result::is_ok));
+    let accepted = results.iter().filter(|result| result.is_ok()).count();
+    assert!((24..=28).contains(&accepted), "72 MiB and the commit groups in flight: {accepted}");
     let write = scenario.simulation.server(1).broker.propose(set_register("test", b"").into());
     scenario.simulation.wait_for(write).unwrap();
+    (1..=3).for_each(|port| scenario.simulation.set_store_read_only(port, false));
+    scenario.simulation.advance_until(|simulation| {
+        let log = log.clone();
+        let bounds = simulation.read_broker_state(1, move |broker| broker.engine().bounds(&log));
+        bounds.unwrap().next_offset == 60
+    });
+}
+
+#[test]
+fn broker_with_a_backlog_of_appends_keeps_its_groups() {
+    let mut scenario = Scenario::new(JournalProfile::Database, None);
+    scenario.database.model().time_per_mebibyte = Duration::from_secs(1);
+    let (simulation, payload) = (&mut scenario.simulation, vec![0; 500_000]);
+    let (server, coordinators) = (simulation.server(1), simulation.coordinators(2));
+    let log = partition_log_name(&server, "other");
+    let append = || server.broker.propose(Command::Append(Append::new(&log, &payload)).into());
+    let backlog = futures_util::future::join_all((0..36).map(|_| append()));
+    let backlog = simulation.runtime.spawn(backlog);
+    let elapsed = simulation.advance_until(|simulation| {
+        assert_eq!(simulation.coordinators(2), coordinators);
+        backlog.is_finished()
+    });
+    assert!(elapsed > Duration::from_secs(15), "the backlog must outlast a broker's session");
+    assert!(simulation.wait_for(backlog).unwrap().iter().all(Result::is_ok));
+}
+
+#[test]
+fn backlog_of_other_writes_does_not_starve_appends() {
+    let mut scenario = Scenario::new(JournalProfile::Database, None);
+    scenario.database.model().time_per_mebibyte = Duration::from_secs(1);
+    let (server, value) = (scenario.simulation.server(1), vec![0; 60_000]);
+    let names: Vec<_> = (0..10).map(|index| format!("test/{index}")).collect();
+    let write = || server.broker.propose(names.iter().map(|it| set_register(it, &value)).collect());
+    let backlog = futures_util::future::join_all((0..10).map(|_| write()));
+    let backlog = scenario.simulation.runtime.spawn(backlog);
+    assert_eq!(scenario.produce_mebibyte(), 0);
+    assert!(!backlog.is_finished());
 }
