@@ -47,9 +47,18 @@ pub const NO_TRANSACTION: u64 = u64::MAX;
 /// that the client started on another connection (KAFKA-17754).
 #[derive(Debug, Default)]
 pub struct ConnectionTransactions {
-    /// Transaction numbers, by a hash of the transactional id, which may be long.
-    numbers: Mutex<HashMap<u64, u64>>,
+    /// Keyed by a hash of the transactional id, which may be long.
+    numbers: Mutex<HashMap<u64, SeenTransaction>>,
     hasher: RandomState,
+}
+
+/// The transactions that a connection's next request may refer to.
+#[derive(Clone, Copy, Debug)]
+struct SeenTransaction {
+    /// The one that it may add to.
+    next: u64,
+    /// The one that it may end, which an earlier request on the connection has referred to.
+    endable: u64,
 }
 
 impl ConnectionTransactions {
@@ -61,37 +70,42 @@ impl ConnectionTransactions {
 
     /// Returns the memory of the remembered ids, in bytes.
     pub fn memory_bytes(&self) -> usize {
-        20 * self.numbers.lock().unwrap_or_else(PoisonError::into_inner).capacity()
+        30 * self.numbers.lock().unwrap_or_else(PoisonError::into_inner).capacity()
     }
 
-    /// Records a transaction number, and returns the previous one.
-    fn replace(&self, transactional_id: &str, number: u64) -> Option<u64> {
+    /// Records what a request has seen, and returns what the previous one saw.
+    fn replace(&self, transactional_id: &str, seen: SeenTransaction) -> Option<SeenTransaction> {
         let mut numbers = self.numbers.lock().unwrap_or_else(PoisonError::into_inner);
         if numbers.len() >= MAX_TRACKED_IDS {
             numbers.clear();
         }
-        numbers.insert(self.hasher.hash_one(transactional_id), number)
+        numbers.insert(self.hasher.hash_one(transactional_id), seen)
     }
 
     /// Returns the [`current_transaction_number`] for a request on this connection, or
     /// [`NO_TRANSACTION`] if the connection last saw another transaction.
     pub fn number_for_request(&self, engine: &Engine, transactional_id: &str) -> u64 {
         let current = current_transaction_number(engine, transactional_id);
-        let previous = self.replace(transactional_id, current);
-        if previous.is_none_or(|previous| previous == current) { current } else { NO_TRANSACTION }
+        let seen = SeenTransaction { next: current, endable: current };
+        let previous = self.replace(transactional_id, seen);
+        if previous.is_none_or(|it| it.next == current) { current } else { NO_TRANSACTION }
     }
 
-    /// Returns the transaction number for `EndTxn`, like
-    /// [`number_for_request`](Self::number_for_request). The connection then expects the next
-    /// transaction. If none is open, the request is a retry and refers to the last one.
+    /// Returns the transaction number for `EndTxn`. If no transaction is open, the request is a
+    /// retry and refers to the last one. Otherwise, it gets [`NO_TRANSACTION`] unless the connection
+    /// has seen the open one. A live client then retries, but one that has moved on does not.
     pub fn number_for_end_txn(&self, engine: &Engine, transactional_id: &str) -> u64 {
-        let current = self.number_for_request(engine, transactional_id);
-        let state = engine.transaction(transactional_id);
-        let Some(state) = state.filter(|state| state.number == current) else { return current };
-        if state.started_at_ms.is_some() {
-            self.replace(transactional_id, current + 1);
+        let Some(state) = engine.transaction(transactional_id) else { return NO_TRANSACTION };
+        let (number, is_open) = (state.number_for_end_request(), state.started_at_ms.is_some());
+        let seen = SeenTransaction { next: state.number, endable: number };
+        let previous = self.replace(transactional_id, seen);
+        if is_open {
+            if previous.is_none_or(|it| it.endable != number) {
+                return NO_TRANSACTION;
+            }
+            self.replace(transactional_id, SeenTransaction { next: number + 1, ..seen });
         }
-        state.number_for_end_request()
+        number
     }
 }
 

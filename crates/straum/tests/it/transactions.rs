@@ -367,19 +367,29 @@ async fn zombie_producer_is_fenced() {
 /// The client has timed out and continues on a new connection.
 #[tokio::test]
 async fn delayed_commit_on_old_connection_does_not_commit_next_transaction() {
-    let server = in_memory_server();
-    let (mut old, mut new) = (Client::new(&server), Client::new(&server));
-    old.create_topic("t", 1, &[]).await;
-    let mut producer = TxnProducer::new(&mut old, "a", 1).await;
-    producer.send(&mut old, "t", "1").await;
-    assert_eq!(producer.end_txn(&mut new, true).await, 0);
-    producer.send(&mut new, "t", "2").await;
-    let late = old.call(&producer.end_txn_request(true), 4).await;
-    assert!(is_error(late.error_code, ConcurrentTransactions));
-    assert_eq!(producer.end_txn(&mut new, false).await, 0);
-    assert_eq!(read_committed(&mut new, "t").await, ["1"]);
-    producer.send(&mut new, "t", "3").await;
-    assert_eq!(producer.end_txn(&mut new, true).await, 0, "the producer can continue");
+    for earlier_request in ["none", "AddPartitionsToTxn", "EndTxn", "repeated EndTxn"] {
+        let server = in_memory_server();
+        let [mut first, mut old, mut new] = [(); 3].map(|()| Client::new(&server));
+        first.create_topic("t", 1, &[]).await;
+        let mut producer = TxnProducer::new(&mut first, "a", 1).await;
+        producer.send(&mut first, "t", "1").await;
+        if earlier_request == "repeated EndTxn" {
+            assert_eq!(producer.end_txn(&mut first, true).await, 0);
+        }
+        match earlier_request {
+            "none" => {}
+            "AddPartitionsToTxn" => assert_eq!(producer.add_partition(&mut old, "t").await, 0),
+            _ => assert_eq!(producer.end_txn(&mut old, true).await, 0),
+        }
+        assert_eq!(producer.end_txn(&mut new, true).await, 0);
+        producer.send(&mut new, "t", "2").await;
+        let late = old.call(&producer.end_txn_request(true), 4).await;
+        assert!(is_error(late.error_code, ConcurrentTransactions), "after {earlier_request}");
+        assert_eq!(producer.end_txn(&mut new, false).await, 0);
+        assert_eq!(read_committed(&mut new, "t").await, ["1"]);
+        producer.send(&mut new, "t", "3").await;
+        assert_eq!(producer.end_txn(&mut new, true).await, 0, "the producer can continue");
+    }
 }
 
 #[tokio::test]

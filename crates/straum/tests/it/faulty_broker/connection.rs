@@ -89,7 +89,10 @@ fn handle_request(
             if let Some(end) =
                 transactions::premature_commit_request(injector, &decode_request(request)?.1)
             {
-                call_broker(broker, &request_header(ApiKey::EndTxn), &end)?;
+                // The first may be told to retry, if the connection has not seen the transaction.
+                for _ in 0..2 {
+                    call_broker(broker, &request_header(ApiKey::EndTxn), &end)?;
+                }
             }
             Ok(response)
         }
