@@ -19,8 +19,6 @@ use super::view::{View, segment_id};
 use super::walk::{Depth, Item, Selection, listable_segment_bytes};
 use super::{AdminError, Damage, Progress, RecordFormat, Result, TopicNames, io_error};
 use crate::bytes::{ByteReader, put_varint};
-use crate::chunk::PayloadLocation;
-use crate::command::Command;
 use crate::files::FileSystem;
 use crate::files::names::{sorted_segment_name, wal_segment_name};
 use crate::files::open_error::OpenError;
@@ -311,11 +309,7 @@ impl<'a> CopyRun<'a> {
         origin.copied_end = parts.last().map_or(0, |tail| tail.positions.start);
         let mut write_state = |output: &mut Output<'_>, state: &mut State| {
             origin.own_end = output.end.position + 1;
-            state.release_frozen();
-            let command =
-                Command::SetRegister { name: ORIGIN_REGISTER, value: Some(&origin.encode()) };
-            state.apply(&command, PayloadLocation::Memory);
-            output.write_state(state)
+            output.write_state(state, Some((ORIGIN_REGISTER, &origin.encode())))
         };
         // In a directory, a merged segment hides its sources from the previous copy, so a snapshot
         // must come first. In a bucket, a snapshot must not list segments that are about to be

@@ -15,7 +15,7 @@ use super::view::segment_id;
 use super::{AdminError, Result, io_error};
 use crate::chunk::{Chunk, PayloadLocation};
 use crate::command::encoding::put_command;
-use crate::command::{Command, MAX_VALUE_BYTES};
+use crate::command::{Command, MAX_VALUE_BYTES, RegisterVersion};
 use crate::disk::wal_format::{ENTRY_HEADER_BYTES, WalSegmentHeader, write_entry_header};
 use crate::errors::ReadError;
 use crate::files::FileSystem;
@@ -98,6 +98,8 @@ pub(super) struct Output<'a> {
     pub(super) existing: BTreeSet<SegmentId>,
     /// The files that [`commit`](Self::commit) renames into place, in order.
     uncommitted: Vec<String>,
+    /// The last register version before the first [`write_state`](Self::write_state).
+    last_version: Option<RegisterVersion>,
 }
 
 impl<'a> Output<'a> {
@@ -109,7 +111,7 @@ impl<'a> Output<'a> {
     ) -> Self {
         let existing = listing.segments.iter().map(|(id, _)| *id).collect();
         let (segments, logs, uncommitted) = Default::default();
-        Self { storage, journal_id, end, segments, logs, existing, uncommitted }
+        Self { storage, journal_id, end, segments, logs, existing, uncommitted, last_version: None }
     }
 
     /// Returns the end of the segments so far.
@@ -334,9 +336,21 @@ impl<'a> Output<'a> {
         Ok(())
     }
 
-    /// Appends an anchor and a segment with `state`, whose payloads must all be written.
-    pub(super) fn write_state(&mut self, state: &mut State) -> Result<()> {
+    /// Appends an anchor and a segment with `state` and `register`. All payloads must be written.
+    ///
+    /// Repeated calls assign the same register versions. The conditions of later entries then hold
+    /// on whichever of the snapshots they are replayed.
+    pub(super) fn write_state(
+        &mut self,
+        state: &mut State,
+        register: Option<(&str, &[u8])>,
+    ) -> Result<()> {
         state.release_frozen();
+        state.last_version = *self.last_version.get_or_insert(state.last_version);
+        if let Some((name, value)) = register {
+            state
+                .apply(&Command::SetRegister { name, value: Some(value) }, PayloadLocation::Memory);
+        }
         state.instances = InstanceProgressTable::default();
         let list = SegmentList { epoch: 0, segments: self.segments.clone() }.encode();
         let value = matches!(self.storage, Storage::Bucket(_)).then_some(&*list);

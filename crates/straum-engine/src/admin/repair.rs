@@ -50,9 +50,9 @@ impl Assessment {
             progress(done_bytes, total_bytes);
         }
         // A second snapshot keeps the loss of one file from costing all metadata.
-        output.write_state(&mut self.view.state)?;
+        output.write_state(&mut self.view.state, None)?;
         output.break_chain();
-        output.write_state(&mut self.view.state)?;
+        output.write_state(&mut self.view.state, None)?;
         let directory = format!("quarantine/{}", output.end.position);
         self.quarantine(&output.segments, &directory)?;
         Ok(directory)

@@ -481,6 +481,9 @@ impl<'a> Replay<'a> {
             self.lost_versions.extend((!lost.is_empty()).then_some(lost));
             self.state.last_version = effects.last_version;
         }
+        // Conditions would otherwise fail, and their write batches be dropped without a trace.
+        self.findings.has_unknown_losses |= !self.is_degraded
+            && effects.is_some_and(|it| it.last_version != self.state.last_version);
         self.has_rejection = false;
         self.publish();
     }

@@ -451,6 +451,35 @@ fn interrupted_copy_is_refused_and_can_be_resumed_or_rolled_back() {
 }
 
 #[test]
+fn either_snapshot_of_a_copy_or_a_repair_leads_to_the_same_register_versions() {
+    let (source, ..) = populate(true, 5, 10);
+    let write = |journal: &mut Journal| {
+        journal.write(&[Command::SetRegister { name: "config", value: Some(b"") }]);
+        journal.engine().register("config").unwrap().0
+    };
+    for is_repaired in [false, true] {
+        let mut restored = Location::new(true, &Files::new());
+        copy(&source, &restored).unwrap();
+        let lose_last_snapshot = |location: &Location| {
+            let mut files = location.files();
+            let last = files.keys().rfind(|name| name.starts_with("segment/")).unwrap().clone();
+            files.insert(last, vec![0; 100]);
+            let damaged = Location::new(true, &files);
+            repair(&damaged);
+            damaged
+        };
+        if is_repaired {
+            restored = lose_last_snapshot(&restored);
+        }
+        let version = write(&mut restored.start(false).unwrap());
+
+        let journal = lose_last_snapshot(&restored).start(false).unwrap();
+
+        assert_eq!(journal.engine().register("config").unwrap().0, version);
+    }
+}
+
+#[test]
 fn late_upload_of_an_overtaken_copy_does_no_harm() {
     let (source, mut journal, mut workload) = populate(false, 5, 10);
     let first = Location::new(true, &Files::new());
