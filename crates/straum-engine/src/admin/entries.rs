@@ -19,6 +19,10 @@ use crate::shared::format::{CommitGroup, Entry, decode_entry};
 
 /// The number of entries read from a bucket at once.
 const WINDOW_ENTRIES: u64 = 32;
+
+/// How often reading resumes at an entry that was absent and then found. The storage may have
+/// erred, but a running broker causes the same without end.
+const MAX_RESUMPTIONS: u32 = 3;
 /// How far before an entry that was found beyond a gap the gap is read entry by entry.
 const MAX_LOOKBACK_ENTRIES: u64 = 4_096;
 /// The unit in which a file with unreadable sectors is read.
@@ -173,6 +177,7 @@ fn read_bucket(
 ) -> Result<()> {
     // `gap_end` is the position of an entry beyond the gap that is being read.
     let (mut next, mut gap_end, mut is_in_gap) = (positions.start, 0, false);
+    let mut resumptions = 0..MAX_RESUMPTIONS;
     while next < positions.end {
         let window = next..positions.end.min(next + WINDOW_ENTRIES);
         next = window.end;
@@ -195,15 +200,15 @@ fn read_bucket(
                     if position >= gap_end {
                         let later =
                             bucket.find_entry_after(position).map_err(io_error("entry/"))?;
-                        // A running broker may have continued the journal meanwhile.
-                        match later {
-                            Some(later)
-                                if matches!(get_entry(bucket, position)?, StoredEntry::Absent) =>
-                            {
-                                gap_end = later;
+                        let Some(later) = later else { return Ok(()) };
+                        if !matches!(get_entry(bucket, position)?, StoredEntry::Absent) {
+                            if resumptions.next().is_none() {
+                                return Ok(());
                             }
-                            _ => return Ok(()),
+                            (next, is_in_gap) = (position, was_in_gap);
+                            break;
                         }
+                        gap_end = later;
                     }
                     if !was_in_gap {
                         visit(JournalItem::Damage(Damage::new(key, "is missing")))?;

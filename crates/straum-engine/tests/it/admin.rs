@@ -451,6 +451,22 @@ fn interrupted_copy_is_refused_and_can_be_resumed_or_rolled_back() {
 }
 
 #[test]
+fn copy_does_not_end_at_an_entry_that_was_absent_once() {
+    let (source, mut journal, _) = populate(true, 5, 0);
+    (0..3).for_each(|_| _ = journal.append(&topic_log(1, 0), b"p0"));
+    let Location::Bucket(bucket) = &source else { unreachable!() };
+    let entries =
+        source.files().into_keys().filter_map(|it| it.strip_prefix("entry/")?.parse().ok());
+    let last: u64 = entries.max().unwrap();
+    for position in last - 2..last {
+        *bucket.hidden_entry.lock().unwrap() = Some(position);
+        let backup = Location::new(true, &Files::new());
+        copy(&source, &backup).unwrap();
+        assert!(backup.start(false).unwrap().contents() == journal.contents(), "{position}");
+    }
+}
+
+#[test]
 fn either_snapshot_of_a_copy_or_a_repair_leads_to_the_same_register_versions() {
     let (source, ..) = populate(true, 5, 10);
     let write = |journal: &mut Journal| {

@@ -236,7 +236,8 @@ impl RetryingClient {
         }
         request.bytes.fetch_max(usize::try_from(size).unwrap_or(usize::MAX), Ordering::Relaxed);
         let bytes = body.collect().await?.to_bytes();
-        if head.status == StatusCode::NOT_FOUND && !bytes.is_empty() {
+        let needs_code = request.http.method() == Method::GET || !bytes.is_empty();
+        if head.status == StatusCode::NOT_FOUND && needs_code {
             // A proxy without a backend also responds with 404. Believing it would stop the broker.
             let text = String::from_utf8_lossy(&bytes);
             if !text.to_lowercase().contains("code>") && !text.contains("\"code\"") {

@@ -40,8 +40,8 @@ enum Fault {
     Reset,
     /// The connection is reset after the request has taken effect.
     LostResponse,
-    /// A proxy responds in the place of the storage.
-    ProxyNotFound,
+    /// A proxy responds in the place of the storage, with this body.
+    ProxyNotFound(&'static str),
     ResetBody,
     Delay(Duration),
     /// The response body arrives one byte at a time, at this interval.
@@ -124,7 +124,7 @@ impl FakeS3 {
                 (200, body.slice(..body.len().min(8)))
             }
             _ if head.uri.query().is_some() => (200, "<ListBucketResult/>".into()),
-            _ => stored.map_or((404, Bytes::new()), |stored| (200, stored)),
+            _ => stored.map_or((404, "<Code>NoSuchKey</Code>".into()), |stored| (200, stored)),
         }
     }
 }
@@ -142,7 +142,7 @@ impl HttpService for FakeS3 {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let fault = (self.fault)(self.requests.fetch_add(1, Ordering::Relaxed));
         let (status, bytes) = match fault {
-            Some(Fault::ProxyNotFound) => (404, "404 page not found".into()),
+            Some(Fault::ProxyNotFound(body)) => (404, body.into()),
             Some(Fault::Reset) => return Err(connection_reset()),
             Some(Fault::Status(status, code)) => (status, format!("<Code>{code}</Code>").into()),
             _ => self.execute(request).await,
@@ -186,7 +186,12 @@ async fn start_survives_a_fault_at_each_request_and_counts_every_attempt() {
     let healthy = FakeS3::new(|_| None);
     healthy.start().await.unwrap();
     assert_eq!(healthy.metric("failures"), 0);
-    let resets = [Fault::Reset, Fault::LostResponse, Fault::ResetBody, Fault::ProxyNotFound];
+    let resets = [
+        Fault::Reset,
+        Fault::LostResponse,
+        Fault::ResetBody,
+        Fault::ProxyNotFound("404 page not found"),
+    ];
     for fault in resets.into_iter().chain([Fault::Delay(HANG), SLOW_DOWN]) {
         for at in 0..healthy.requests() {
             let s3 = FakeS3::failing_once(at, fault);
@@ -201,6 +206,14 @@ async fn start_survives_a_fault_at_each_request_and_counts_every_attempt() {
             assert_eq!(["failures", "throttled", "hedges"].map(|name| s3.metric(name)), expected);
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn not_found_without_an_error_code_is_not_believed() {
+    let s3 = FakeS3::failing_once(1, Fault::ProxyNotFound(""));
+    let (client, path) = (s3.client(), Path::from("object"));
+    client.put(&path, "contents".into()).await.unwrap();
+    client.get(&path).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

@@ -56,6 +56,8 @@ pub(super) type Files = BTreeMap<String, Vec<u8>>;
 pub(super) struct MemoryBucket {
     objects: Mutex<Files>,
     remaining_writes: AtomicI64,
+    /// An entry that the next read of it does not find.
+    pub(super) hidden_entry: Mutex<Option<u64>>,
 }
 
 impl MemoryBucket {
@@ -133,6 +135,9 @@ impl Bucket for MemoryBucket {
 
     fn get_entries(&self, positions: Range<u64>) -> io::Result<Vec<StoredEntry>> {
         let get = |position| match self.get(ObjectLocation::Entry(position)) {
+            _ if self.hidden_entry.lock().unwrap().take_if(|it| *it == position).is_some() => {
+                StoredEntry::Absent
+            }
             Ok(bytes) if entry_checksum(&bytes, position).is_ok() => StoredEntry::Found(bytes),
             Ok(_) => StoredEntry::Corrupt,
             Err(_) => StoredEntry::Absent,
@@ -185,7 +190,11 @@ impl Location {
     pub(super) fn new(is_bucket: bool, files: &Files) -> Self {
         if is_bucket {
             let (objects, remaining_writes) = (Mutex::new(files.clone()), i64::MAX.into());
-            return Self::Bucket(Arc::new(MemoryBucket { objects, remaining_writes }));
+            return Self::Bucket(Arc::new(MemoryBucket {
+                objects,
+                remaining_writes,
+                hidden_entry: Mutex::default(),
+            }));
         }
         // Thousands of fsyncs are much faster in memory.
         let location =
