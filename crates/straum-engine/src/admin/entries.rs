@@ -5,8 +5,10 @@ use std::ops::Range;
 
 use super::storage::{Bucket, Listing, Storage, StoredEntry};
 use super::{Damage, Result, io_error};
+use crate::bytes::ByteReader;
 use crate::command::Command;
-use crate::disk::recovery::{decodable_prefix_len, find_entry_after, is_zero, open_segment};
+use crate::command::encoding::read_command;
+use crate::disk::recovery::{find_entry_after, is_zero, open_segment};
 use crate::disk::wal_format::{ENTRY_HEADER_BYTES, read_entry};
 use crate::files::header::SEGMENT_HEADER_BYTES;
 use crate::files::names::wal_segment_name;
@@ -113,8 +115,7 @@ fn read_wal_segment(
     loop {
         if let Some(entry) = read_entry(&bytes[pos..], &journal_id)
             && (entry.position == next || pos > end && entry.position > next)
-            && let body = &bytes[pos + ENTRY_HEADER_BYTES..pos + entry.size_bytes]
-            && decodable_prefix_len(body) == body.len()
+            && are_valid_commands(entry.commands)
         {
             (next, end) = (entry.position + 1, pos + entry.size_bytes);
             pos = end;
@@ -162,6 +163,16 @@ fn read_file(files: &RealFileSystem, name: &str) -> io::Result<(Vec<u8>, Option<
     // A running broker may not have fsynced the last entry yet. A read-only mount rejects this.
     file.sync().ok();
     Ok((bytes, error))
+}
+
+fn are_valid_commands(bytes: &[u8]) -> bool {
+    let mut reader = ByteReader(bytes);
+    while !reader.is_empty() {
+        if read_command(&mut reader).is_none() {
+            return false;
+        }
+    }
+    true
 }
 
 pub(super) fn get_entry(bucket: &dyn Bucket, position: Position) -> Result<StoredEntry> {

@@ -9,13 +9,15 @@
 //! entry before it is acknowledged.
 
 use std::io;
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::DiskSettings;
 use super::sorting::SortJob;
 use super::wal::ActiveSegment;
-use super::wal_format::{ENTRY_HEADER_BYTES, WalEntry, WalSegmentHeader, read_entry};
+use super::wal_format::{
+    ENTRY_HEADER_BYTES, PrefixChecksums, WalEntry, WalSegmentHeader, read_entry,
+};
 use crate::bytes::ByteReader;
 use crate::command::encoding::read_command;
 use crate::files::header::{HeaderError, SEGMENT_HEADER_BYTES};
@@ -24,7 +26,7 @@ use crate::files::open_error::OpenError;
 use crate::files::{File, FileSystem, ReadFile};
 use crate::identity::JournalId;
 use crate::offset::Position;
-use crate::predecessor::{JournalEnd, Predecessor};
+use crate::predecessor::JournalEnd;
 use crate::sorted::SortedSegments;
 use crate::sorted::file::SortedSegment;
 use crate::sorted::format::SortedHeader;
@@ -550,56 +552,20 @@ fn activate_segment<T: File>(segment: LoadedSegment<T>) -> io::Result<(ActiveSeg
 /// follow the corrupt entry that starts `bytes`. A crash cannot cause that, because an entry is
 /// written only after the previous one was fsynced.
 ///
-/// Data that repeatedly resembles entries could make this scan very slow, so it gives up and
-/// returns its current position after examining 16 times the size of the input.
+/// A producer can fill a payload with headers of large entries, so checking one takes constant time.
 pub(crate) fn find_entry_after(
     bytes: &[u8],
     from: usize,
     journal_id: &JournalId,
     corrupt_position: Position,
 ) -> Option<usize> {
-    let mut remaining_bytes = 16 * bytes.len();
-    for pos in from..bytes.len() {
+    let mut checksums = PrefixChecksums::new(bytes.get(from..)?);
+    (from..bytes.len()).find(|pos| {
         // The position is bounded by the number of entries that fit since the corrupt one.
         let positions =
             corrupt_position + 1..=corrupt_position + (pos / (ENTRY_HEADER_BYTES + 1)) as u64;
-        let Some(body) = plausible_entry_body(&bytes[pos..], positions) else { continue };
-        let size_bytes = decodable_prefix_len(body);
-        let is_plausible = size_bytes == body.len();
-        if size_bytes > remaining_bytes
-            || is_plausible && read_entry(&bytes[pos..], journal_id).is_some()
-        {
-            return Some(pos);
-        }
-        remaining_bytes -= size_bytes;
-    }
-    None
-}
-
-/// Returns the entry body if `bytes` start with a plausible entry header whose position is in
-/// `positions`.
-fn plausible_entry_body(bytes: &[u8], positions: RangeInclusive<Position>) -> Option<&[u8]> {
-    let mut reader = ByteReader(bytes);
-    let size_bytes = reader.u32()? as usize;
-    reader.u32()?;
-    let position = reader.u64()?;
-    reader.u64()?;
-    reader.0.get(..size_bytes).filter(|body| positions.contains(&position) && !body.is_empty())
-}
-
-/// Returns the length of the prefix of `body` that decodes as commands. Payload data often
-/// resembles an entry header but rarely decodes as commands to the end, so this rules out false
-/// matches much faster than a checksum.
-pub(crate) fn decodable_prefix_len(body: &[u8]) -> usize {
-    let mut reader = ByteReader(body);
-    if Predecessor::decode(&mut reader).is_none() {
-        return 0;
-    }
-    let mut remaining_bytes = body.len();
-    while read_command(&mut reader).is_some() {
-        remaining_bytes = reader.0.len();
-    }
-    body.len() - remaining_bytes
+        checksums.has_entry_at(pos - from, positions, journal_id)
+    })
 }
 
 /// Returns the nonzero ranges after the last entry. Only these are overwritten, so that recovery

@@ -10,6 +10,10 @@
 //! body    = predecessor command+
 //! ```
 
+use std::ops::RangeInclusive;
+
+use crc32fast::Hasher;
+
 use crate::bytes::ByteReader;
 use crate::files::header::{FORMAT_VERSION, HeaderError, SEGMENT_HEADER_BYTES, validate_header};
 use crate::identity::{JOURNAL_ID_BYTES, JournalId};
@@ -121,6 +125,58 @@ fn entry_crc(journal_id: &JournalId, length: u32, rest: &[u8]) -> u32 {
     hasher.update(&length.to_le_bytes());
     hasher.update(rest);
     hasher.finalize()
+}
+
+/// The checksums of a buffer's prefixes, from which that of any range follows in constant time.
+pub(super) struct PrefixChecksums<'a> {
+    bytes: &'a [u8],
+    /// The checksums of the first 0, 1, 2, … blocks, as far as they have been needed.
+    by_blocks: Vec<u32>,
+}
+
+impl<'a> PrefixChecksums<'a> {
+    const BLOCK_BYTES: usize = 256;
+
+    pub(super) fn new(bytes: &'a [u8]) -> Self {
+        Self { bytes, by_blocks: vec![0] }
+    }
+
+    /// Returns whether an entry with one of `positions` and a correct checksum starts at `pos`.
+    pub(super) fn has_entry_at(
+        &mut self,
+        pos: usize,
+        positions: RangeInclusive<Position>,
+        journal_id: &JournalId,
+    ) -> bool {
+        let mut header = ByteReader(&self.bytes[pos..]);
+        let (Some(length), Some(crc), Some(position)) = (header.u32(), header.u32(), header.u64())
+        else {
+            return false;
+        };
+        let (start, end) = (pos + 8, pos + ENTRY_HEADER_BYTES + length as usize);
+        if length == 0 || end > self.bytes.len() || !positions.contains(&position) {
+            return false;
+        }
+        // A CRC is linear, so the bytes before `start` cancel out.
+        let seed = entry_crc(journal_id, length, &[]) ^ self.prefix_crc(start);
+        let mut hasher = Hasher::new_with_initial(seed);
+        hasher.combine(&Hasher::new_with_initial_len(self.prefix_crc(end), (end - start) as u64));
+        hasher.finalize() == crc
+    }
+
+    fn prefix_crc(&mut self, end: usize) -> u32 {
+        let extend = |blocks: usize, crc, end| {
+            let mut hasher = Hasher::new_with_initial(crc);
+            hasher.update(&self.bytes[blocks * Self::BLOCK_BYTES..end]);
+            hasher.finalize()
+        };
+        let whole_blocks = end / Self::BLOCK_BYTES;
+        for blocks in self.by_blocks.len() - 1..whole_blocks {
+            let crc = extend(blocks, self.by_blocks[blocks], (blocks + 1) * Self::BLOCK_BYTES);
+            self.by_blocks.push(crc);
+        }
+        extend(whole_blocks, self.by_blocks[whole_blocks], end)
+    }
 }
 
 #[cfg(test)]

@@ -307,30 +307,6 @@ fn torn_entry_followed_by_valid_entry_is_corruption() {
 }
 
 #[test]
-fn torn_tail_full_of_fake_entry_headers_fails_fast() {
-    let dir = TempDir::new().unwrap();
-    let (mut engine, _) = open_with(dir.path(), options(1 << 20)).unwrap();
-    engine.append("k", b"m").unwrap();
-    engine.sync(now(1_000)).unwrap();
-    drop(engine);
-    let path = dir.path().join(FIRST_WAL);
-    let mut bytes = fs::read(&path).unwrap();
-    let mut fake_header = Vec::new();
-    fake_header.extend_from_slice(&900_000_u32.to_le_bytes());
-    fake_header.extend_from_slice(&[0; 4]);
-    fake_header.extend_from_slice(&5_u64.to_le_bytes());
-    fake_header.extend_from_slice(&[0; 8]);
-    fake_header.extend_from_slice(&[0; 5]); // A predecessor without effects.
-    fake_header.extend_from_slice(&[1, 0, 24 + 5]); // An append whose payload is the next of each.
-    let start = 200;
-    for slot in bytes[start..100_000].chunks_exact_mut(fake_header.len()) {
-        slot.copy_from_slice(&fake_header);
-    }
-    fs::write(&path, bytes).unwrap();
-    assert!(matches!(open(dir.path()), Err(OpenError::Corrupt { .. })));
-}
-
-#[test]
 fn file_from_another_journal_is_rejected() {
     for make_payload in [|n| format!("record {n}"), large_payload] {
         assert_files_from_another_journal_are_rejected(make_payload);

@@ -9,6 +9,7 @@ use crate::common::{
     options, try_observe, try_open,
 };
 use straum_engine::files::simulated::{DiskFault, ReadFault, SimulatedFileSystem};
+use straum_engine::files::{Directory, ReadFile};
 use straum_engine::{Command, Options, Rejection};
 
 /// Small, so that the workload fills many segments, which are then sorted, rewritten and merged.
@@ -511,14 +512,28 @@ fn crash_during_rewrite_never_restores_part_of_deleted_log() {
     }
 }
 
-/// Increasing integers resemble the headers of later entries.
+/// Increasing integers resemble the headers of later entries, and a producer can forge the rest.
 #[test]
-fn torn_payload_of_integers_is_not_mistaken_for_corruption() {
+fn torn_payload_that_resembles_entries_is_not_mistaken_for_corruption() {
+    let files = SimulatedFileSystem::new(1);
+    let mut engine = open(&files, options(1 << 20));
+    for payload in [&b"first"[..], b"second", &vec![1; 300_000]] {
+        engine.append("a", payload).unwrap();
+        engine.sync(now(2_000)).unwrap();
+    }
+    let mut wal = vec![0; 400];
+    files.open("00000000000000000000.wal").unwrap().read_at(0, &mut wal).unwrap();
+    let payload_pos = wal.windows(8).position(|window| window == [1; 8]).unwrap();
+    let header_pos = wal.windows(6).position(|window| window == b"second").unwrap() + 6;
+    let mut forged = wal[header_pos..payload_pos].to_vec();
+    forged[4] ^= 1; // The checksum is keyed, so a producer cannot compute it.
+    let forged = [forged.repeat(1_000), vec![1; 300_000]].concat();
     let numbers = |n: u64| n.to_le_bytes();
     let rows = |n: u64| [n, n + 1, 1_000_000_000_000 + n, 1 + n % 15].map(u64::to_le_bytes);
     let payloads = [
         (0..60_000).flat_map(numbers).collect::<Vec<_>>(),
         (0..15_000).flat_map(rows).flatten().collect(),
+        forged,
     ];
     for payload in payloads {
         let files = SimulatedFileSystem::new(1);
