@@ -206,13 +206,13 @@ impl<F: Directory> SortedSegments<F> {
         };
         let mut segments = self.segments[first..].iter();
         while let Some((reader, log_in_segment)) = self.open_next(&mut segments, log, from)? {
-            let is_suspect = self.retained_wal.has_read_error(&reader.sorted);
+            let is_eager = self.retained_wal.requires_eager_read(&reader.sorted);
             while from < log_in_segment.summary.next_offset && !budget.is_exhausted() {
                 let max_bytes = budget.remaining_bytes().min(MAX_READ_BYTES);
                 let initial_from = from;
                 for chunk in reader.read_stored_chunks(&log_in_segment, from, max_bytes)? {
                     from = match chunk {
-                        StoredChunk::InWal(payload) if !is_suspect => {
+                        StoredChunk::InWal(payload) if !is_eager => {
                             let payload = reader.stored_payload(&payload)?;
                             push_stored_payload(payload, from, &mut budget, payloads)
                         }

@@ -14,6 +14,9 @@ use crate::lock::lock;
 use crate::offset::Position;
 use crate::read::located::PayloadFile;
 
+/// The number of open segments above which pending responses may keep no more of them open.
+const MAX_OPEN_SEGMENTS: usize = 64;
+
 /// The first positions of the segments in which a payload read has failed.
 type SegmentsWithReadErrors = Arc<Mutex<BTreeSet<Position>>>;
 
@@ -52,10 +55,11 @@ impl<T: ReadFile> RetainedWalCache<T> {
         Ok(Some(retained))
     }
 
-    /// Returns whether a read of a large payload in this segment has failed. If so, its payloads
-    /// must be read eagerly, before a response commits to sending them.
-    pub(super) fn has_read_error(&self, sorted: &SortedSegment) -> bool {
-        lock(&self.suspects).contains(&sorted.header.first_position)
+    /// Returns whether a segment's large payloads must be read before a response commits to sending
+    /// them: if such a read has failed, or if too many files are open.
+    pub(super) fn requires_eager_read(&self, sorted: &SortedSegment) -> bool {
+        let has_read_error = lock(&self.suspects).contains(&sorted.header.first_position);
+        has_read_error || lock(&self.open).len() > MAX_OPEN_SEGMENTS
     }
 }
 

@@ -186,6 +186,19 @@ fn located_payloads_share_one_file_descriptor_per_segment() {
     assert!(open < 10, "{open} files are open");
 }
 
+#[test]
+fn located_payloads_keep_a_bounded_number_of_segments_open() {
+    let mut engine = open(&SimulatedFileSystem::new(1), options(512));
+    for n in 0..200 {
+        engine.append("k", &[n; 300]).unwrap();
+        (0..10).for_each(|_| _ = engine.sync(common::now(1_000)).unwrap());
+    }
+    let plan = engine.read("k", 0, 1 << 20, &mut ReadBudget::new(1 << 20, 0)).unwrap();
+    let located = plan.locate().unwrap();
+    let in_files = located.parts().iter().filter(|part| matches!(part, LocatedPart::InFile(_)));
+    assert_eq!(in_files.count(), 64);
+}
+
 /// Creates a journal with hundreds of chunks of one log per file, so that reading all their index
 /// rows would be noticeable.
 fn large_journal(payload_count: u64) -> (SimulatedFileSystem, SimulatedEngine) {

@@ -47,8 +47,9 @@ use crate::storage::location;
 use crate::storage::probe::ProbeError;
 use crate::transactions;
 
-/// File descriptors that client connections must leave for storage and monitoring.
-const RESERVED_FILE_DESCRIPTORS: u64 = 128;
+/// File descriptors that client connections must leave for storage and monitoring. Each of the
+/// several hundred threads that may read from the disk opens two files.
+const RESERVED_FILE_DESCRIPTORS: u64 = 1_024;
 
 /// The default port of the console and the monitoring endpoints.
 const CONSOLE_PORT: u16 = 8_092;
