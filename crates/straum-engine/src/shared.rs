@@ -115,8 +115,8 @@ pub const MAX_REQUEST_BYTES: usize = 8 << 20;
 /// A local read triggers a refresh if the end of the journal was last confirmed this long ago.
 const REFRESH_AFTER_NS: u64 = 200 * MILLISECOND_NS;
 
-/// With a database, appends are rejected while this many segments wait behind the one that is being
-/// uploaded. Other commands have a budget of the same size.
+/// Appends are rejected while this many segments wait behind the one that is being uploaded.
+/// Other commands have a budget of the same size.
 const MAX_QUEUED_SEGMENTS: u64 = 8;
 
 /// The timeout for a forwarded commit group is this many round trips, up to the maximum.
@@ -342,8 +342,7 @@ impl Replica {
     }
 
     fn queued_segments(&self) -> CommandVolume {
-        let segments = self.applied.segment_tracker().filter(|_| self.profile.has_database());
-        segments.map(SegmentTracker::queued_segments).unwrap_or_default()
+        self.applied.segment_tracker().map(SegmentTracker::queued_segments).unwrap_or_default()
     }
 
     /// Returns whether a command is a no-op regardless of any entries that are not yet applied.

@@ -61,7 +61,8 @@ impl Replica {
             let first_position = frozen.unwrap_or(0);
             self.segment_upload = SegmentUpload { first_position, ..SegmentUpload::default() };
         }
-        self.local_requests.has_backpressure = frozen.is_some() && self.needs_backpressure(now_ns);
+        self.local_requests.has_backpressure =
+            frozen.is_some() && self.profile.has_database() && self.needs_backpressure(now_ns);
         if frozen.is_none() {
             return;
         }
