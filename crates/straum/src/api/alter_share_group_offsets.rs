@@ -14,11 +14,11 @@ use kafka_protocol::messages::alter_share_group_offsets_response::{
 use kafka_protocol::messages::{
     AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse, GroupId,
 };
-use straum_engine::ShareAction;
+use straum_engine::{Offset, ShareAction};
 
 use super::admin::ApiError;
 use super::share_fetch::start_offsets;
-use super::share_offset_changes::{Change, prepare_group, write_changes};
+use super::share_offset_changes::{prepare_group, write_changes};
 use super::{error_code_and_message, to_api_error};
 use crate::api::call::{ApiCall, CloseConnection};
 use crate::audit::{self, RateLimit};
@@ -43,8 +43,12 @@ pub(crate) async fn handle(
     }
 
     let audit = call.context.audit(Resource::Group(id), audit::list(&plan.details));
-    let audit = audit.unless(plan.changes.is_empty()).with_rate_limit(Some(RateLimit::Generous));
-    let response = match write_changes(&call, id, &plan.changes).await {
+    let audit = audit.unless(plan.offsets.is_empty()).with_rate_limit(Some(RateLimit::Generous));
+    let seek = |(log, offset): (&&str, &Offset)| {
+        ((*log).to_owned(), ShareAction::Seek { offset: *offset, if_absent: false })
+    };
+    let changes: Vec<_> = plan.offsets.iter().map(seek).collect();
+    let response = match write_changes(&call, id, &changes).await {
         Ok(()) => AlterShareGroupOffsetsResponse::default().with_responses(topics),
         Err(error) => error_response(error),
     };
@@ -55,7 +59,8 @@ pub(crate) async fn handle(
 /// The requested changes that are valid.
 #[derive(Default)]
 struct Plan<'a> {
-    changes: Vec<Change>,
+    /// The new start offset in each log. A request may repeat a partition, and the last one wins.
+    offsets: BTreeMap<&'a str, Offset>,
     /// The description of each change, for the audit log.
     details: Vec<String>,
     /// The topics by name, each with the indexes of the partitions that change.
@@ -91,7 +96,7 @@ impl<'a> Plan<'a> {
         let index = requested.partition_index;
         let log = topic.log_name(index).ok_or(ResponseError::UnknownTopicOrPartition)?;
         let offset = requested.start_offset.try_into().or(Err(ResponseError::InvalidRequest))?;
-        self.changes.push((log.to_owned(), ShareAction::Seek { offset, if_absent: false }));
+        self.offsets.insert(log, offset);
         self.topics.entry(&topic.name).or_insert((topic, BTreeSet::new())).1.insert(index);
         self.details.push(format!("{}-{index}={offset}", topic.name));
         Ok(())
