@@ -59,7 +59,7 @@ pub struct OpenTransaction {
     pub start_time_ms: i64,
     /// The producer's `transaction.timeout.ms`.
     pub timeout_ms: i32,
-    /// The partitions that the transaction includes.
+    /// The first of the partitions that the transaction includes.
     pub partitions: Vec<TopicPartition>,
 }
 
@@ -106,8 +106,12 @@ impl Client {
         Ok(dirs.collect())
     }
 
-    /// Returns the open transactions that each broker coordinates (KIP-664).
-    pub async fn list_open_transactions(&self) -> Result<Results<i32, Vec<OpenTransaction>>> {
+    /// Returns the open transactions that each broker coordinates (KIP-664), each with its first
+    /// `max_partitions` partitions.
+    pub async fn list_open_transactions(
+        &self,
+        max_partitions: usize,
+    ) -> Result<Results<i32, Vec<OpenTransaction>>> {
         self.at_each_broker(|broker| async move {
             let request =
                 ListTransactionsRequest::default().with_state_filters(vec![wire_string("Ongoing")]);
@@ -127,6 +131,7 @@ impl Client {
                     .topics
                     .iter()
                     .flat_map(|it| it.partitions.iter().map(|n| TopicPartition::new(&it.topic, *n)))
+                    .take(max_partitions)
                     .collect(),
             });
             Ok(open.collect())

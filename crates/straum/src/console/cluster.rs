@@ -85,12 +85,10 @@ async fn list_open_transactions(
     caller: &Caller,
     unknowns: &mut Unknowns,
 ) -> Result<Vec<OpenTransaction>> {
-    let by_broker = caller.client.list_open_transactions().await?.into_values();
+    let by_broker =
+        caller.client.list_open_transactions(MAX_TRANSACTION_PARTITIONS).await?.into_values();
     let mut open: Vec<_> = by_broker.filter_map(|open| unknowns.check(open)).flatten().collect();
     open.sort_by_key(|transaction| transaction.start_time_ms);
-    for transaction in &mut open {
-        transaction.partitions.truncate(MAX_TRANSACTION_PARTITIONS);
-    }
     Ok(open)
 }
 
