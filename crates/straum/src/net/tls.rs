@@ -1,10 +1,13 @@
 //! TLS for listeners: performs handshakes, and reloads the certificate when its files change.
 
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 use std::{fs, io};
 
+use futures_util::{pending, poll};
 use ring::digest;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::{self, PemObject};
@@ -12,8 +15,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::Acceptor;
 use rustls::server::NoServerSessionStorage;
 use tokio::net::TcpStream;
-use tokio::sync::watch;
-use tokio::task::spawn_blocking;
+use tokio::sync::{Semaphore, watch};
+use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::sleep;
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
@@ -27,6 +30,9 @@ use crate::net::certificates;
 
 /// The interval between checks of the files for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The number of handshakes that may compute at a time. A step can take several milliseconds.
+const HANDSHAKE_TURNS: usize = 8;
 
 /// The first byte of a TLS connection: the content type of a handshake record.
 const HANDSHAKE_CONTENT_TYPE: u8 = 22;
@@ -171,6 +177,7 @@ pub struct TlsAcceptor {
     files: TlsFilePaths,
     metrics: Metrics,
     current: watch::Sender<LoadedConfig>,
+    turns: Semaphore,
 }
 
 #[derive(Debug)]
@@ -210,7 +217,8 @@ impl TlsAcceptor {
         let (configs, expires_s) = files.build_config(&contents)?;
         report_certificate_expiry(&metrics, expires_s);
         let current = LoadedConfig { configs, fingerprint: Some(hash_contents(&contents)) };
-        Ok(Self { files, metrics, current: watch::Sender::new(current) })
+        let turns = Semaphore::new(HANDSHAKE_TURNS);
+        Ok(Self { files, metrics, current: watch::Sender::new(current), turns })
     }
 
     /// Reloads the files. If they have changed and are valid together, new connections use them.
@@ -277,7 +285,22 @@ impl TlsAcceptor {
             ClientAuth::None => Arc::clone(&self.current.borrow().configs.without_client_auth),
             _ => Arc::clone(&self.current.borrow().configs.with_client_auth),
         };
-        handshake.into_stream(config).await
+        take_turns(&self.turns, async { handshake.into_stream(config).await }).await
+    }
+}
+
+/// Runs a future that needs a turn each time it is polled, and none while it waits. A flood of such
+/// futures then queues for `turns`, and not in the runtime ahead of established connections.
+async fn take_turns<T>(turns: &Semaphore, future: impl Future<Output = T>) -> T {
+    let mut future = pin!(future);
+    loop {
+        let turn = turns.acquire().await;
+        yield_now().await; // Otherwise each would be done before the next asks for a turn.
+        if let Poll::Ready(output) = poll!(&mut future) {
+            return output;
+        }
+        drop(turn);
+        pending!(); // Until the future wakes this task.
     }
 }
 
@@ -285,4 +308,27 @@ impl TlsAcceptor {
 /// the client sent no certificate.
 pub fn client_subject(stream: &TlsStream<TcpStream>) -> Option<String> {
     certificates::subject(stream.get_ref().1.peer_certificates()?.first()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn flood_of_handshakes_delays_another_task_by_few_steps() {
+        static TURNS: Semaphore = Semaphore::const_new(HANDSHAKE_TURNS);
+        static STEPS: AtomicUsize = AtomicUsize::new(0);
+        let handshake = || async {
+            STEPS.fetch_add(1, Ordering::Relaxed);
+            sleep(Duration::from_secs(1)).await;
+        };
+        let flood: Vec<_> =
+            (0..100).map(|_| tokio::spawn(take_turns(&TURNS, handshake()))).collect();
+        let steps_before = tokio::spawn(async { STEPS.load(Ordering::Relaxed) }).await.unwrap();
+        assert!(steps_before <= HANDSHAKE_TURNS, "{steps_before}");
+        sleep(Duration::from_millis(1_500)).await;
+        assert!(flood.iter().all(tokio::task::JoinHandle::is_finished), "waiting holds no turn");
+    }
 }
