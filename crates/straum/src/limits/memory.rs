@@ -112,6 +112,8 @@ pub struct MemoryUsage {
 struct Ledger {
     capacity_bytes: usize,
     used_bytes: usize,
+    /// The part of `used_bytes` that connections take by themselves.
+    idle_bytes: usize,
     clients: Slab<ClientEntry>,
     client_ids: HashMap<String, usize>,
     connections: Slab<ConnectionEntry>,
@@ -207,6 +209,7 @@ impl MemoryBudget {
         let ledger = Ledger {
             capacity_bytes,
             used_bytes: 0,
+            idle_bytes: 0,
             clients: Slab::new(),
             client_ids: HashMap::new(),
             connections: Slab::new(),
@@ -275,6 +278,7 @@ impl MemoryBudget {
         assert!(idle_bytes > 0, "a client exists for as long as it has memory");
         let client = ledger.add_to_client(client, idle_bytes);
         ledger.used_bytes += idle_bytes;
+        ledger.idle_bytes += idle_bytes;
         let id = ledger.connections.insert(ConnectionEntry {
             client,
             idle_bytes,
@@ -338,7 +342,11 @@ impl Ledger {
     }
 
     fn try_charge(&mut self, connection: usize, purpose: Purpose, bytes: usize) -> bool {
-        let fits = self.required_bytes(connection, purpose, bytes) <= self.free_bytes();
+        // Opening a connection never waits, so idle ones can fill the headroom of light clients.
+        let is_light = self.weights(connection).0 + bytes <= self.capacity_bytes / 64;
+        let used_bytes = self.used_bytes - if is_light { self.idle_bytes } else { 0 };
+        let required_bytes = self.required_bytes(connection, purpose, bytes);
+        let fits = used_bytes + required_bytes <= self.capacity_bytes;
         if fits {
             self.charge(connection, purpose, bytes);
         }
@@ -589,6 +597,7 @@ impl Drop for Account {
         debug_assert_eq!(connection.bytes, 0, "a reservation keeps its account open");
         ledger.remove_from_client(connection.client, connection.idle_bytes);
         ledger.used_bytes -= connection.idle_bytes;
+        ledger.idle_bytes -= connection.idle_bytes;
         ledger.serve_waiters();
     }
 }
@@ -787,6 +796,17 @@ mod tests {
         drop((large, small, light));
         assert_eq!(budget.usage().used_bytes, 0);
         assert!(budget.lock().clients.is_empty());
+    }
+
+    #[tokio::test]
+    async fn idle_connections_do_not_take_the_headroom_of_a_light_client() {
+        let budget = MemoryBudget::new(64 * MB, PinnedMemory::default());
+        let _slow = fill(&budget, "heavy", 2 * MB);
+        let _idle = budget.open_account("heavy".into(), 40 * MB);
+        assert_eq!(
+            [1_000, 2 * MB].map(|bytes| fill(&budget, "light", bytes).is_empty()),
+            [false, true]
+        );
     }
 
     #[tokio::test(start_paused = true)]

@@ -59,7 +59,7 @@ const MAX_IN_FLIGHT: usize = 32;
 /// The time after which an idle connection is closed, as in Kafka (`connections.max.idle.ms`).
 const IDLE_TIMEOUT: Duration = Duration::from_mins(10);
 
-/// The time allowed for receiving a complete request.
+/// The time allowed for receiving a complete request, and for waiting for its memory.
 const REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The time after which a connection is closed if the client does not read any of a response.
@@ -147,7 +147,12 @@ pub async fn serve(
         };
         drop(queue);
         session.producer_history.shares.mark_disconnected();
-        if matches!(read, Err(ConnectionError::Revoked)) {
+        let stops_at_once = match &read {
+            // TLS has failed, and may hold ten times its usual memory.
+            Err(ConnectionError::Io(error)) => error.kind() == io::ErrorKind::InvalidData,
+            read => matches!(read, Err(ConnectionError::Revoked)),
+        };
+        if stops_at_once {
             stop_writer.send(()).ok();
             return (read, None);
         }
@@ -216,7 +221,7 @@ impl Wake for WakeFilter {
 }
 
 /// Resolves when the writer must stop: [`HALF_CLOSE_TIMEOUT`] after a half-close, or immediately
-/// after a revocation, so that queued requests are not executed.
+/// after a revocation or a TLS error, so that queued requests are not executed.
 async fn wait_for_writer_stop(stop: oneshot::Receiver<()>) {
     if stop.await.is_err() {
         sleep(HALF_CLOSE_TIMEOUT).await;
@@ -384,12 +389,16 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
             return Err(Box::pin(self.discard_frame(length, server)).await);
         } else {
             let produce = (ApiKey::Produce as i16).to_be_bytes();
-            if self.buffer_at_least(length.min(2), server).await?
-                && self.buffer.starts_with(&produce)
-            {
+            let is_produce = self.buffer_at_least(length.min(2), server).await?
+                && self.buffer.starts_with(&produce);
+            // The socket is not read meanwhile, so the client may be long gone.
+            let _blocked = self.allow_eviction_while_idle();
+            if is_produce {
                 server.limits.backlog.wait_for_capacity(length).await;
             }
-            self.reserve_frame(length).await?
+            timeout(REQUEST_TIMEOUT, self.reserve_frame(length))
+                .await
+                .map_err(io::Error::from)??
         };
         Ok(Some((self.read_body(length).await?, memory)))
     }

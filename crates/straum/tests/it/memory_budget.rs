@@ -235,21 +235,37 @@ async fn queued_produce_response_keeps_no_old_version_of_its_topic() {
 }
 
 #[tokio::test]
-async fn muted_connection_with_a_large_history_is_evicted() {
+async fn connection_with_a_large_history_is_evicted_while_it_is_muted_or_waits_for_memory() {
+    for is_muted in [true, false] {
+        let server = small_server();
+        let (memory, mut other) = (&server.limits.memory, Client::new(&server));
+        other.create_topic("t", 1, &[]).await;
+        let rate = [("producer_byte_rate", Some(if is_muted { 1.0 } else { 1e12 }))];
+        other.call(&alter_request(&[("user", Some("heavy"))], &rate), 1).await;
+        let mut heavy = Client::authenticated_as(&server, "User:heavy");
+        let idempotent = batch((7, 0, 0), &[(1, None, "")]);
+        let unknown = (1..5_000).map(|partition| (partition, idempotent.clone()));
+        let response = heavy.call(&produce_request("t", unknown.collect()), 9).await;
+        assert_eq!(response.throttle_time_ms > 0, is_muted);
+        let hog = memory.open_account("hog".into(), 1).empty_reservation();
+        hog.resize(memory.capacity_bytes());
+        heavy.send(&[0, 1, 0, 0, 0, 18]).await;
+        send_and_stall(&server, "User:waiting", Bytes::from_static(&[0, 0, 0, 32, 0, 18]));
+        wait_until(|| memory.usage().evictions == 1).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn connection_does_not_wait_for_memory_forever() {
     let server = small_server();
-    let (memory, mut other) = (&server.limits.memory, Client::new(&server));
-    other.create_topic("t", 1, &[]).await;
-    let rate = [("producer_byte_rate", Some(1.0))];
-    other.call(&alter_request(&[("user", Some("muted"))], &rate), 1).await;
-    let mut muted = Client::authenticated_as(&server, "User:muted");
-    let idempotent = batch((7, 0, 0), &[(1, None, "")]);
-    let unknown = (1..5_000).map(|partition| (partition, idempotent.clone()));
-    assert!(muted.call(&produce_request("t", unknown.collect()), 9).await.throttle_time_ms > 0);
-    muted.send(&[0, 0, 0, 32]).await;
+    let (memory, mut client) = (&server.limits.memory, Client::new(&server));
     let hog = memory.open_account("hog".into(), 1).empty_reservation();
     hog.resize(memory.capacity_bytes());
-    send_and_stall(&server, "User:waiting", Bytes::from_static(&[0, 0, 0, 32, 0, 18]));
-    wait_until(|| memory.usage().evictions == 1).await;
+    client.send(&[0, 1, 0, 0, 0, 18]).await;
+    sleep(Duration::from_secs(50)).await;
+    assert!(memory.has_waiters());
+    sleep(Duration::from_secs(20)).await;
+    assert!(!memory.has_waiters());
 }
 
 #[tokio::test(flavor = "multi_thread")]
