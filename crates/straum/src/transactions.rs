@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
+use std::mem;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -52,60 +53,71 @@ pub struct ConnectionTransactions {
     hasher: RandomState,
 }
 
-/// The transactions that a connection's next request may refer to.
+/// What a connection's requests may refer to.
 #[derive(Clone, Copy, Debug)]
 struct SeenTransaction {
-    /// The one that it may add to.
+    /// The transaction that it may add to.
     next: u64,
-    /// The one that it may end, which an earlier request on the connection has referred to.
+    /// Whether its client is known to have reached `next`. Seeing a transaction does not prove that:
+    /// the request may be a late one, with more behind it.
+    is_confirmed: bool,
+    /// The transaction that it may end.
     endable: u64,
 }
 
 impl ConnectionTransactions {
-    /// Forgets a transactional id whose producer reinitializes on this connection.
-    pub fn forget(&self, transactional_id: &str) {
-        let id = self.hasher.hash_one(transactional_id);
-        self.numbers.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
+    /// Records that a producer initializes on this connection, which aborts any open transaction.
+    pub fn record_init(&self, engine: &Engine, transactional_id: &str) {
+        let state = engine.transaction(transactional_id);
+        let next = state.map_or(1, |it| it.number + u64::from(it.started_at_ms.is_some()));
+        self.update(transactional_id, |seen| (seen.next, seen.is_confirmed) = (next, true));
     }
 
     /// Returns the memory of the remembered ids, in bytes.
     pub fn memory_bytes(&self) -> usize {
-        30 * self.numbers.lock().unwrap_or_else(PoisonError::into_inner).capacity()
+        40 * self.numbers.lock().unwrap_or_else(PoisonError::into_inner).capacity()
     }
 
-    /// Records what a request has seen, and returns what the previous one saw.
-    fn replace(&self, transactional_id: &str, seen: SeenTransaction) -> Option<SeenTransaction> {
+    fn update<T>(
+        &self,
+        transactional_id: &str,
+        update: impl FnOnce(&mut SeenTransaction) -> T,
+    ) -> T {
         let mut numbers = self.numbers.lock().unwrap_or_else(PoisonError::into_inner);
         if numbers.len() >= MAX_TRACKED_IDS {
             numbers.clear();
         }
-        numbers.insert(self.hasher.hash_one(transactional_id), seen)
+        let unseen =
+            SeenTransaction { next: NO_TRANSACTION, is_confirmed: false, endable: NO_TRANSACTION };
+        update(numbers.entry(self.hasher.hash_one(transactional_id)).or_insert(unseen))
     }
 
     /// Returns the [`current_transaction_number`] for a request on this connection, or
     /// [`NO_TRANSACTION`] if the connection last saw another transaction.
     pub fn number_for_request(&self, engine: &Engine, transactional_id: &str) -> u64 {
         let current = current_transaction_number(engine, transactional_id);
-        let seen = SeenTransaction { next: current, endable: current };
-        let previous = self.replace(transactional_id, seen);
-        if previous.is_none_or(|it| it.next == current) { current } else { NO_TRANSACTION }
+        self.update(transactional_id, |seen| {
+            let previous = mem::replace(&mut seen.next, current);
+            seen.is_confirmed &= previous == current;
+            if seen.is_confirmed {
+                seen.endable = current;
+            }
+            if [current, NO_TRANSACTION].contains(&previous) { current } else { NO_TRANSACTION }
+        })
     }
 
     /// Returns the transaction number for `EndTxn`. If no transaction is open, the request is a
-    /// retry and refers to the last one. Otherwise, it gets [`NO_TRANSACTION`] unless the connection
-    /// has seen the open one. A live client then retries, but one that has moved on does not.
+    /// retry and refers to the last one. Otherwise, it gets [`NO_TRANSACTION`] unless the client is
+    /// known to have reached the open one. A live client shows that by retrying.
     pub fn number_for_end_txn(&self, engine: &Engine, transactional_id: &str) -> u64 {
         let Some(state) = engine.transaction(transactional_id) else { return NO_TRANSACTION };
         let (number, is_open) = (state.number_for_end_request(), state.started_at_ms.is_some());
-        let seen = SeenTransaction { next: state.number, endable: number };
-        let previous = self.replace(transactional_id, seen);
-        if is_open {
-            if previous.is_none_or(|it| it.endable != number) {
-                return NO_TRANSACTION;
-            }
-            self.replace(transactional_id, SeenTransaction { next: number + 1, ..seen });
-        }
-        number
+        self.update(transactional_id, |seen| {
+            let is_known = mem::replace(&mut seen.endable, number) == number;
+            seen.is_confirmed = is_known;
+            seen.next = state.number + u64::from(is_open && is_known);
+            if is_known || !is_open { number } else { NO_TRANSACTION }
+        })
     }
 }
 

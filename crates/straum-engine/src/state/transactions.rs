@@ -300,7 +300,8 @@ impl State {
     /// or `None` if it may be.
     ///
     /// `sequence_outcome` is the result of the sequence number check. A duplicate is reported as
-    /// such even if its transaction has ended.
+    /// such even if its transaction has ended, unless it claims to be in the next one. librdkafka
+    /// can reuse the sequence numbers of aborted records for new ones.
     pub(super) fn check_transactional_append(
         &self,
         append: &Append<'_>,
@@ -317,7 +318,18 @@ impl State {
         let epoch = ProducerEpoch { id: producer.id, epoch: producer.epoch };
         let is_log_missing =
             number != 0 && !current.has_participant(TransactionParticipant::Log(append.log));
+        let is_in_transaction = |offset| {
+            let written = self.logs.find_slot(append.log).and_then(|slot| current.logs.get(&slot));
+            written.is_some_and(|(_, first_offset)| offset >= *first_offset)
+        };
         match current.check_producer(epoch, number) {
+            None if let Some(Outcome::Duplicate(offset)) = sequence_outcome
+                && number != 0
+                && !is_log_missing
+                && !is_in_transaction(offset) =>
+            {
+                Some(Outcome::NotInTransaction)
+            }
             Some(Outcome::StaleTransaction(_)) | None
                 if matches!(sequence_outcome, Some(Outcome::Duplicate(_))) =>
             {

@@ -46,7 +46,7 @@ use crate::protocol::compression::Codec;
 use crate::protocol::records::{
     Decompressor, RecordIter, RecordsSummary, is_concatenated, validate_records,
 };
-use crate::transactions::NamedTransaction;
+use crate::transactions::{NO_TRANSACTION, NamedTransaction};
 use sequences::{TrackedBatch, UnresolvedBatches};
 
 /// The first version that supports zstd.
@@ -201,11 +201,16 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
     redirect_idempotent_batches(call, &authorizer, &mut topics);
     let sender = call.context.client.sender(&call.context.client_id);
     let propose = |mut topics: Vec<TopicAppends>, is_diskless, backlog: Option<_>| {
-        let transactional_id = transactional_id.clone();
+        let transactional_id = transactional_id.clone().map(|id| (id, Arc::clone(&history)));
         call.server.broker.propose_with(move |broker| {
-            let number = (version >= FIRST_VERSION_WITH_EPOCH_BUMP).then_some(IDENTIFIED_BY_EPOCH);
-            let transaction =
-                transactional_id.map(|id| NamedTransaction::new(broker.engine(), &id, number));
+            let transaction = transactional_id.map(|(id, history)| {
+                let number = match version {
+                    FIRST_VERSION_WITH_EPOCH_BUMP.. => Some(IDENTIFIED_BY_EPOCH),
+                    // A client that has hung up may be in its next transaction by now.
+                    _ => history.shares.is_disconnected().then_some(NO_TRANSACTION),
+                };
+                NamedTransaction::new(broker.engine(), &id, number)
+            });
             let mut batch = WriteBatch::default();
             batch.set_diskless(is_diskless);
             batch.sender = sender;
@@ -672,7 +677,10 @@ fn outcome_to_base_offset(outcome: Option<Outcome>, version: i16) -> Result<u64,
                 FIRST_VERSION_WITH_ABORTABLE.. => ResponseError::TransactionAbortable,
                 _ => ResponseError::InvalidTxnState,
             };
-            (error, "the partition was not added to an open transaction")
+            (
+                error,
+                "the partition was not added to an open transaction, or the sequence number is from an earlier one",
+            )
         }
         // This broker will have caught up with the transaction by the time the client retries.
         Some(Outcome::StaleTransaction(_)) => (

@@ -706,7 +706,7 @@ impl<'a> Exchange<'a> {
             (Arc::clone(&self.session), Arc::clone(&call.context.producer_history));
         // The turns end in the job, since the jobs of different connections may be reordered.
         let written = call.server.broker.propose_with(move |_| {
-            let is_wanted = !connection.shares.disconnected.initialized()
+            let is_wanted = !connection.shares.is_disconnected()
                 && ids.into_iter().all(|id| session.begin_acquisition(id));
             drop(turns);
             batch.extend(updates.commands().filter(|_| is_wanted));

@@ -16,7 +16,7 @@ use kafka_protocol::messages::txn_offset_commit_request::{
 use kafka_protocol::messages::{
     AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, ConsumerGroupHeartbeatRequest,
     DescribeProducersRequest, EndTxnRequest, InitProducerIdRequest, ListTransactionsRequest,
-    ProducerId, TransactionalId, TxnOffsetCommitRequest,
+    ProduceRequest, ProducerId, TransactionalId, TxnOffsetCommitRequest,
 };
 use straum::api::server::ServerState;
 use straum::transactions::build_timeout_aborts;
@@ -24,9 +24,9 @@ use straum_engine::{Now, Outcome};
 
 use crate::common::{
     Client, NON_IDEMPOTENT, OnDiskBroker, api_versions_request, batch, batch_from_body,
-    encode_records, fetch_request, group_id, in_memory_server, iter_batches, list_offsets_request,
-    offset_commit_request, offset_fetch_request, open_broker, produce_request, str_bytes,
-    topic_name,
+    encode_frame, encode_records, fetch_request, group_id, in_memory_server, iter_batches,
+    list_offsets_request, offset_commit_request, offset_fetch_request, open_broker,
+    produce_request, str_bytes, topic_name,
 };
 use crate::compaction::{COMPACTED, advance_and_compact};
 use crate::process::SmallDisk;
@@ -81,6 +81,14 @@ impl TxnProducer {
         response.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code
     }
 
+    fn produce_request(&self, topic: &str, value: &str) -> ProduceRequest {
+        let (times, body) = encode_records(&[(1, value.split(':').next(), value)]);
+        let producer_fields = (self.id_and_epoch.0, self.id_and_epoch.1, self.next_sequence);
+        let batch = batch_from_body(producer_fields, 1, times, TRANSACTIONAL, &body);
+        produce_request(topic, vec![(0, batch)])
+            .with_transactional_id(Some(self.transactional_id()))
+    }
+
     /// Produces a record without `AddPartitionsToTxn`. The key is the part of the value before the
     /// first colon.
     pub(crate) async fn produce_record(
@@ -89,13 +97,8 @@ impl TxnProducer {
         topic: &str,
         value: &str,
     ) -> i16 {
-        let (times, body) = encode_records(&[(1, value.split(':').next(), value)]);
-        let producer_fields = (self.id_and_epoch.0, self.id_and_epoch.1, self.next_sequence);
-        let batch = batch_from_body(producer_fields, 1, times, TRANSACTIONAL, &body);
-        let request = produce_request(topic, vec![(0, batch)])
-            .with_transactional_id(Some(self.transactional_id()));
         let version = if self.version == 1 { 10 } else { 12 };
-        let response = client.call(&request, version).await;
+        let response = client.call(&self.produce_request(topic, value), version).await;
         let code = response.responses[0].partition_responses[0].error_code;
         self.next_sequence += i32::from(code == 0);
         code
@@ -390,6 +393,72 @@ async fn delayed_commit_on_old_connection_does_not_commit_next_transaction() {
         producer.send(&mut new, "t", "3").await;
         assert_eq!(producer.end_txn(&mut new, true).await, 0, "the producer can continue");
     }
+}
+
+/// librdkafka sends an abort without waiting for the response to `AddPartitionsToTxn`.
+#[tokio::test]
+async fn delayed_requests_do_not_vouch_for_the_abort_behind_them() {
+    for (has_initialized, late_requests) in [(true, 1), (true, 2), (false, 1)] {
+        let server = in_memory_server();
+        let (mut old, mut new) = (Client::new(&server), Client::new(&server));
+        new.create_topic("t", 1, &[]).await;
+        let first = if has_initialized { &mut old } else { &mut new };
+        let mut producer = TxnProducer::new(first, "a", 1).await;
+        producer.send(&mut new, "t", "1").await;
+        assert_eq!(producer.end_txn(&mut new, false).await, 0);
+        producer.send(&mut new, "t", "2").await;
+        for _ in 0..late_requests {
+            producer.add_partition(&mut old, "t").await;
+        }
+        let late = old.call(&producer.end_txn_request(false), 4).await;
+        assert!(is_error(late.error_code, ConcurrentTransactions));
+        assert_eq!(producer.end_txn(&mut new, true).await, 0);
+        assert_eq!(read_committed(&mut new, "t").await, ["2"]);
+    }
+}
+
+#[tokio::test]
+async fn producer_that_keeps_its_connection_never_retries_end_txn() {
+    let mut client = Client::new(&in_memory_server());
+    client.create_topic("t", 1, &[]).await;
+    for _ in 0..2 {
+        let mut producer = TxnProducer::new(&mut client, "a", 1).await;
+        for is_commit in [true, false, true] {
+            producer.send(&mut client, "t", "1").await;
+            assert_eq!(client.call(&producer.end_txn_request(is_commit), 4).await.error_code, 0);
+        }
+        producer.send(&mut client, "t", "left open").await;
+    }
+}
+
+#[tokio::test]
+async fn reused_sequence_number_of_an_aborted_record_is_not_acknowledged() {
+    let mut client = Client::new(&in_memory_server());
+    client.create_topic("t", 1, &[]).await;
+    let mut producer = TxnProducer::new(&mut client, "a", 1).await;
+    for _ in 0..2 {
+        producer.send(&mut client, "t", "retried").await;
+        producer.next_sequence = 0;
+    }
+    assert_eq!(producer.end_txn(&mut client, false).await, 0);
+    assert_eq!(producer.add_partition(&mut client, "t").await, 0);
+    assert!(is_error(producer.produce_record(&mut client, "t", "new").await, InvalidTxnState));
+}
+
+#[tokio::test]
+async fn record_of_a_client_that_has_hung_up_joins_no_transaction() {
+    let server = in_memory_server();
+    let (mut old, mut new) = (Client::new(&server), Client::new(&server));
+    new.create_topic("t", 1, &[]).await;
+    let producer = TxnProducer::new(&mut new, "a", 1).await;
+    assert_eq!(producer.add_partition(&mut new, "t").await, 0);
+    let (resume, resumed) = std::sync::mpsc::channel::<()>();
+    let paused = server.broker.read(move |_| resumed.recv().is_ok());
+    old.send(&encode_frame(&producer.produce_request("t", "late"), 10, 1)).await;
+    old.close().await;
+    resume.send(()).unwrap();
+    assert!(paused.await.unwrap());
+    assert_eq!(end_offsets(&mut new, "t").await, (0, 0));
 }
 
 #[tokio::test]

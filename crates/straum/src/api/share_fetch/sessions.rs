@@ -107,6 +107,10 @@ impl ShareConnection {
     pub(crate) fn mark_disconnected(&self) {
         self.disconnected.set(()).ok();
     }
+
+    pub(in crate::api) fn is_disconnected(&self) -> bool {
+        self.disconnected.initialized()
+    }
 }
 
 impl Drop for ShareConnection {
