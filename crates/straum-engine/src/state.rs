@@ -273,7 +273,7 @@ impl State {
         Outcome::Done
     }
 
-    fn put_committed_offset(&mut self, key: Box<[u8]>, stored_offset: StoredOffset) {
+    pub(crate) fn put_committed_offset(&mut self, key: Box<[u8]>, stored_offset: StoredOffset) {
         match self.committed_offsets.get_mut(&key) {
             Some(existing) if existing.metadata.len() == stored_offset.metadata.len() => {
                 *existing = stored_offset;
@@ -286,7 +286,7 @@ impl State {
     }
 
     /// Deletes a committed offset, and returns whether it existed.
-    fn remove_committed_offset(&mut self, key: &[u8]) -> bool {
+    pub(crate) fn remove_committed_offset(&mut self, key: &[u8]) -> bool {
         self.topics.committed_offsets.remove_key(key);
         self.committed_offsets.remove(&key.into())
     }

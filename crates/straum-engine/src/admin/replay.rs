@@ -23,7 +23,7 @@ use crate::offset::{Offset, Position};
 use crate::predecessor::{EntryEffects, JournalEnd, log_name_crc};
 use crate::shared::format::Entry;
 use crate::state::State;
-use crate::state::committed_offsets::split_offset_key;
+use crate::state::committed_offsets::{StoredOffset, split_offset_key};
 use crate::state::compacted_prefix::CompactedPrefix;
 use crate::state::log::{Log, LogId};
 use crate::state::producers::ProducerState;
@@ -98,6 +98,14 @@ pub(super) fn placeholder_counts(offsets: Range<Offset>) -> impl Iterator<Item =
     })
 }
 
+/// The end of a transaction that a lost entry may already have ended the other way. It counts only if
+/// the next entry confirms its control records.
+struct DoubtfulEnd {
+    logs: Vec<LogId>,
+    /// The committed offsets that its staged ones replace, by key.
+    replaced_offsets: Vec<(Box<[u8]>, Option<StoredOffset>)>,
+}
+
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(super) struct Replay<'a> {
     format: &'a RecordFormat,
@@ -106,6 +114,8 @@ pub(super) struct Replay<'a> {
     pub(super) end: JournalEnd,
     /// Whether `end.checksum` is known.
     pub(super) has_checksum: bool,
+    /// Whether `state.last_version` is known, rather than a lower bound.
+    pub(super) has_last_version: bool,
     /// The position that the journal is known to have reached.
     pub(super) reached: Position,
     /// The first position whose entry was lost.
@@ -124,6 +134,8 @@ pub(super) struct Replay<'a> {
     stale_version: RegisterVersion,
     /// The transactions that were open when an entry was lost, with their producer and number.
     interrupted: BTreeMap<Box<str>, (ProducerEpoch, u64)>,
+    /// Those of them that the last entry has ended.
+    doubtful_ends: Vec<DoubtfulEnd>,
     /// The log names that existed or were possible when this was built, by checksum. `None` stands
     /// for several names.
     names: HashMap<u32, Option<String>>,
@@ -143,6 +155,7 @@ impl<'a> Replay<'a> {
             findings: Findings::default(),
             end,
             has_checksum: end.position > 0,
+            has_last_version: true,
             reached: end.position,
             first_gap: None,
             has_commands: false,
@@ -152,6 +165,7 @@ impl<'a> Replay<'a> {
             lost_versions: Vec::new(),
             stale_version: 0,
             interrupted: BTreeMap::new(),
+            doubtful_ends: Vec::new(),
             names: HashMap::new(),
             unnamed_ends: HashMap::new(),
             doubtful_starts: HashMap::new(),
@@ -329,11 +343,44 @@ impl<'a> Replay<'a> {
             }
             _ => {}
         }
+        let doubtful_end = match command {
+            Command::EndTransaction(end) => self.doubtful_end(end.issuer.transactional_id),
+            _ => None,
+        };
         let outcome = self.state.apply(command, PayloadLocation::Memory);
+        self.doubtful_ends
+            .extend(doubtful_end.filter(|_| matches!(outcome, Outcome::ProducerAssigned(_))));
         self.has_rejection |= match command {
             Command::EndTransaction(_) => !matches!(outcome, Outcome::ProducerAssigned(_)),
             _ => append.is_some() && !matches!(outcome, Outcome::Appended(_)),
         };
+    }
+
+    /// Describes the end of a transaction, if it has been open since before a lost entry.
+    fn doubtful_end(&self, id: &str) -> Option<DoubtfulEnd> {
+        let open = self.state.transaction(id)?;
+        self.interrupted.get(id).filter(|identity| **identity == (open.producer, open.number))?;
+        let committed = |key: &[u8]| (key.into(), self.state.committed_offsets.get(key).cloned());
+        Some(DoubtfulEnd {
+            logs: open.logs.values().map(|(log, _)| *log).collect(),
+            replaced_offsets: open.staged.keys().map(|key| committed(key)).collect(),
+        })
+    }
+
+    /// Undoes the doubtful ends that have no control record, or one in a `discarded` log.
+    fn undo_doubtful_ends(&mut self, discarded: &BTreeSet<LogId>) {
+        for DoubtfulEnd { logs, replaced_offsets } in std::mem::take(&mut self.doubtful_ends) {
+            if !logs.is_empty() && !logs.iter().any(|log| discarded.contains(log)) {
+                continue;
+            }
+            self.findings.undecided_logs.extend(logs);
+            for (key, replaced) in replaced_offsets {
+                match replaced {
+                    Some(replaced) => self.state.put_committed_offset(key, replaced),
+                    None => _ = self.state.remove_committed_offset(&key),
+                }
+            }
+        }
     }
 
     fn confirm_truncation(&mut self, name: &str, before: Offset) {
@@ -462,6 +509,8 @@ impl<'a> Replay<'a> {
                 );
             }
         }
+        let logs = discarded.keys().filter_map(|name| Some(self.state.logs.get(name)?.id));
+        self.undo_doubtful_ends(&logs.collect());
         for (name, end) in discarded {
             if let Some(log) = self.state.logs.get_mut(&name) {
                 log.rewind(log.high_watermark);
@@ -481,9 +530,12 @@ impl<'a> Replay<'a> {
             self.lost_versions.extend((!lost.is_empty()).then_some(lost));
             self.state.last_version = effects.last_version;
         }
-        // Conditions would otherwise fail, and their write batches be dropped without a trace.
-        self.findings.has_unknown_losses |= !self.is_degraded
-            && effects.is_some_and(|it| it.last_version != self.state.last_version);
+        if let Some(effects) = effects.filter(|_| !self.is_degraded) {
+            // Conditions would otherwise fail, and their write batches be dropped without a trace.
+            self.findings.has_unknown_losses |=
+                self.has_last_version && effects.last_version != self.state.last_version;
+            (self.state.last_version, self.has_last_version) = (effects.last_version, true);
+        }
         self.has_rejection = false;
         self.publish();
     }

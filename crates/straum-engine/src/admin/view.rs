@@ -110,11 +110,18 @@ impl View {
         catalog.replay(&mut replay)?;
         let is_exact = replay.first_gap.unwrap_or(replay.end.position) >= sorted_end
             && !catalog.has_copied_payloads(start.position)?;
-        let mut parts = catalog.parts(
-            &replay.state,
-            snapshot,
-            if is_exact { start.position } else { sorted_end },
-        )?;
+        let packed_end = packed_end(&replay.state, sorted_end).max(start.position);
+        if is_exact && packed_end > start.position {
+            // The entries may refer to data objects that were deleted after they were packed.
+            drop(replay);
+            replay = catalog.newest_snapshot(format, Position::MAX, includes_incomplete)?.1;
+            catalog.replay_range(&mut replay, start.position..packed_end)?;
+            replay.state.freeze();
+            replay.state.release_frozen();
+            catalog.replay(&mut replay)?;
+        }
+        let parts_end = if is_exact { packed_end } else { sorted_end };
+        let mut parts = catalog.parts(&replay.state, snapshot, parts_end)?;
         if !is_exact {
             drop(replay);
             replay = catalog.piece_together(format, snapshot, &mut parts, sorted_end)?;
@@ -403,7 +410,7 @@ impl<'a> Catalog<'a> {
                     registers.map(|(_, register)| register.version).max().unwrap_or(0);
             }
             let mut replay = Replay::new(format, state, sorted.end());
-            replay.has_checksum = !is_salvaged;
+            (replay.has_checksum, replay.has_last_version) = (!is_salvaged, !is_salvaged);
             if !has_producers {
                 replay.degrade();
             }
@@ -674,6 +681,13 @@ fn salvage_journal_id(storage: &Storage, listing: &Listing) -> Option<JournalId>
 fn segment_list(state: &State) -> SegmentList {
     let register = state.registers.get(SEGMENT_LIST_REGISTER);
     register.and_then(|register| SegmentList::decode(&register.value)).unwrap_or_default()
+}
+
+/// Returns the end of the last listed segment up to `end` that was packed or merged, or else 0.
+fn packed_end(state: &State, end: Position) -> Position {
+    let segments = segment_list(state).segments.into_iter().map(|listed| listed.sorted);
+    let packed = segments.filter(|sorted| !sorted.has_snapshot());
+    packed.map(|sorted| sorted.trailer.end_position).rfind(|it| *it <= end).unwrap_or(0)
 }
 
 /// Attaches each compacted prefix that ends where its log starts.

@@ -11,9 +11,9 @@ use std::sync::{Mutex, OnceLock};
 use journal::{Contents, Files, Journal, Location, Workload, format, topic_log};
 use straum_engine::admin::{self, AdminError, DumpItem, Report};
 use straum_engine::{
-    Append, COMPACTED_PREFIX, Command, DeadLetters, DeliveryRules, OpenError, ProducerSequence,
-    ShareAction, ShareCommand, ShareRanges, TransactionEnd, TransactionalProducer, Transition,
-    WriteBatch, system,
+    Append, COMPACTED_PREFIX, Command, DeadLetters, DeliveryRules, OpenError, Outcome,
+    ProducerSequence, ShareAction, ShareCommand, ShareRanges, TransactionEnd,
+    TransactionalProducer, Transition, WriteBatch, system,
 };
 
 use crate::shares;
@@ -880,6 +880,91 @@ fn second_repair_does_not_restore_aborted_records() {
     let location = destroy(&location, "segment/", b"p0 plain");
     repair(&location);
     location.start(false).unwrap().contents().assert_subset_of(&expected);
+}
+
+#[test]
+fn fenced_commit_does_not_replace_a_lost_abort() {
+    for lost_entries in [1, 2] {
+        let (mut location, mut journal, _) = populate(true, 12, 0);
+        let (log, other, transactional_id) = (&topic_log(1, 0), &topic_log(2, 1), "x");
+        let producer = journal.engine().transaction(transactional_id).unwrap().producer;
+        let sequence =
+            ProducerSequence { id: producer.id, epoch: producer.epoch, first_sequence: 0 };
+        let append = Append::new(log, b"d\x01 aborted");
+        let issuer = TransactionalProducer { transactional_id, producer, transaction: 0 };
+        journal.write(&[
+            Command::Append(Append { producer: Some(sequence), transaction: Some(0), ..append }),
+            Command::StageOffset { issuer, group: "g", log, offset: 1, metadata: b"" },
+        ]);
+        let end = |is_commit, control_record| {
+            let end = TransactionEnd {
+                issuer,
+                is_commit,
+                bumps_epoch: true,
+                new_producer_id: 9,
+                control_record,
+            };
+            Command::EndTransaction(end)
+        };
+        let lost = Command::SetRegister { name: "LOST", value: None };
+        journal.write(&[end(false, b"a\x01"), lost]);
+        if lost_entries == 2 {
+            journal.write(&[lost]);
+        }
+        assert_eq!(journal.write(&[end(true, b"c\x01")]), [Outcome::NotInTransaction]);
+        journal.append(other, b"p0");
+        for _ in 0..lost_entries {
+            location = destroy(&location, "entry/", b"LOST");
+        }
+
+        repair(&location);
+
+        let repaired = location.start(false).unwrap();
+        repaired.contents().assert_subset_of(&journal.contents());
+        assert!(repaired.engine().committed_offset("g", log).is_none(), "{lost_entries} lost");
+    }
+}
+
+#[test]
+fn corrupt_trailer_loses_nothing_although_no_register_has_the_last_version() {
+    let (location, mut journal, _) = populate(false, 12, 0);
+    journal.write(&[Command::SetRegister { name: "deleted", value: None }]);
+    (0..150).for_each(|_| _ = journal.append(&topic_log(1, 0), b"p0"));
+    let mut files = location.files();
+    let (_, newest) = files.iter_mut().rfind(|(name, _)| name.contains(".sorted")).unwrap();
+    *newest.last_mut().unwrap() ^= 1;
+
+    let report = verify(&Location::new(false, &files));
+
+    assert_eq!((report.damage.len(), report.has_unknown_losses), (1, false), "{report:?}");
+}
+
+#[test]
+fn packed_payloads_survive_the_loss_of_the_only_snapshot() {
+    let (location, mut journal, _) = populate(true, 12, 0);
+    let log = &topic_log(1, 0);
+    (0..4).for_each(|_| _ = journal.append(log, &[b'p'; 100_000]));
+    (0..40).for_each(|_| _ = journal.append(log, b"p0"));
+    let originals = location.files();
+    (0..10).for_each(|_| journal.append_to_all_logs(1));
+    let listed = journal.listed_segments();
+    let mut files = location.files();
+    files.retain(|name, _| {
+        name.starts_with("entry/") || listed.contains(name) || !originals.contains_key(name)
+    });
+    assert_eq!(verify(&Location::new(true, &files)).damage, []);
+    for name in &listed {
+        let bytes = files.get_mut(name).unwrap();
+        if let Some(pos) = bytes.windows(8).rposition(|window| window == b"topic/t1") {
+            bytes[pos] ^= 1;
+        }
+    }
+    let damaged = Location::new(true, &files);
+    assert_eq!(verify(&damaged).losses, []);
+
+    repair(&damaged);
+
+    assert!(damaged.start(false).unwrap().contents() == journal.contents());
 }
 
 #[test]

@@ -440,6 +440,12 @@ impl Journal {
         }
     }
 
+    /// Returns the keys of a shared journal's listed segments.
+    pub(super) fn listed_segments(&self) -> Vec<String> {
+        let Self::Shared(shared) = self else { unreachable!() };
+        shared.replica.listed_segments().map(ObjectLocation::object_key).collect()
+    }
+
     /// Writes what a broker writes at a clean shutdown.
     pub(super) fn shut_down(&mut self) {
         match self {

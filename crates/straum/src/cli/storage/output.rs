@@ -144,6 +144,7 @@ impl<W: Write> Printer<W> {
                 out,
                 "  any changes that {entries} made to topics, configs, users, ACLs, committed offsets, share groups and transactions"
             )?;
+            writeln!(out, "  any later changes that depended on those")?;
         }
         for topic in recovered_topics {
             writeln!(
