@@ -43,7 +43,7 @@ impl AdminBucket {
             Ok(bytes) if bytes.len() as u64 == range.end - range.start => Ok(bytes),
             Err(error)
                 if error.kind() == io::ErrorKind::NotFound
-                    || store.inner.head(&path).await?.size >= range.end =>
+                    || !store.inner.head(&path).await.is_ok_and(|meta| meta.size < range.end) =>
             {
                 Err(error)
             }
