@@ -1,5 +1,6 @@
 //! TLS for listeners: performs handshakes, and reloads the certificate when its files change.
 
+use std::hash::{BuildHasher, Hash, RandomState};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
@@ -31,8 +32,10 @@ use crate::net::certificates;
 /// The interval between checks of the files for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The number of handshakes that may compute at a time. A step can take several milliseconds.
+/// The number of handshakes that may compute at a time, and of those from one host. A step can take
+/// several milliseconds.
 const HANDSHAKE_TURNS: usize = 8;
+const HOST_HANDSHAKE_TURNS: usize = 4;
 
 /// The first byte of a TLS connection: the content type of a handshake record.
 const HANDSHAKE_CONTENT_TYPE: u8 = 22;
@@ -177,7 +180,7 @@ pub struct TlsAcceptor {
     files: TlsFilePaths,
     metrics: Metrics,
     current: watch::Sender<LoadedConfig>,
-    turns: Semaphore,
+    turns: HandshakeTurns,
 }
 
 #[derive(Debug)]
@@ -217,7 +220,7 @@ impl TlsAcceptor {
         let (configs, expires_s) = files.build_config(&contents)?;
         report_certificate_expiry(&metrics, expires_s);
         let current = LoadedConfig { configs, fingerprint: Some(hash_contents(&contents)) };
-        let turns = Semaphore::new(HANDSHAKE_TURNS);
+        let turns = HandshakeTurns::new();
         Ok(Self { files, metrics, current: watch::Sender::new(current), turns })
     }
 
@@ -285,22 +288,39 @@ impl TlsAcceptor {
             ClientAuth::None => Arc::clone(&self.current.borrow().configs.without_client_auth),
             _ => Arc::clone(&self.current.borrow().configs.with_client_auth),
         };
-        take_turns(&self.turns, async { handshake.into_stream(config).await }).await
+        let host = handshake.io.peer_addr()?.ip();
+        self.turns.run(host, async { handshake.into_stream(config).await }).await
     }
 }
 
-/// Runs a future that needs a turn each time it is polled, and none while it waits. A flood of such
-/// futures then queues for `turns`, and not in the runtime ahead of established connections.
-async fn take_turns<T>(turns: &Semaphore, future: impl Future<Output = T>) -> T {
-    let mut future = pin!(future);
-    loop {
-        let turn = turns.acquire().await;
-        yield_now().await; // Otherwise each would be done before the next asks for a turn.
-        if let Poll::Ready(output) = poll!(&mut future) {
-            return output;
+/// Makes a flood of handshakes queue here, and not in the runtime ahead of established connections.
+#[derive(Debug)]
+struct HandshakeTurns {
+    all: Semaphore,
+    /// Indexed by one byte of the host's hash.
+    by_host: Vec<Semaphore>,
+    hasher: RandomState,
+}
+
+impl HandshakeTurns {
+    fn new() -> Self {
+        let by_host = (0..=u8::MAX).map(|_| Semaphore::new(HOST_HANDSHAKE_TURNS)).collect();
+        Self { all: Semaphore::new(HANDSHAKE_TURNS), by_host, hasher: RandomState::new() }
+    }
+
+    /// Runs a future that needs a turn each time it is polled, and none while it waits.
+    async fn run<T>(&self, host: impl Hash, future: impl Future<Output = T>) -> T {
+        let queue = usize::from(self.hasher.hash_one(host).to_le_bytes()[0]);
+        let mut future = pin!(future);
+        loop {
+            let turn = (self.by_host[queue].acquire().await, self.all.acquire().await);
+            yield_now().await; // Otherwise each would be done before the next asks for a turn.
+            if let Poll::Ready(output) = poll!(&mut future) {
+                return output;
+            }
+            drop(turn);
+            pending!(); // Until the future wakes this task.
         }
-        drop(turn);
-        pending!(); // Until the future wakes this task.
     }
 }
 
@@ -312,22 +332,28 @@ pub fn client_subject(stream: &TlsStream<TcpStream>) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::LazyLock;
     use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use futures_util::future::join_all;
 
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn flood_of_handshakes_delays_another_task_by_few_steps() {
-        static TURNS: Semaphore = Semaphore::const_new(HANDSHAKE_TURNS);
+    async fn flood_of_handshakes_delays_other_hosts_by_few_steps() {
+        static TURNS: LazyLock<HandshakeTurns> = LazyLock::new(HandshakeTurns::new);
         static STEPS: AtomicUsize = AtomicUsize::new(0);
         let handshake = || async {
             STEPS.fetch_add(1, Ordering::Relaxed);
             sleep(Duration::from_secs(1)).await;
         };
         let flood: Vec<_> =
-            (0..100).map(|_| tokio::spawn(take_turns(&TURNS, handshake()))).collect();
-        let steps_before = tokio::spawn(async { STEPS.load(Ordering::Relaxed) }).await.unwrap();
-        assert!(steps_before <= HANDSHAKE_TURNS, "{steps_before}");
+            (0..100).map(|_| tokio::spawn(TURNS.run("flood", handshake()))).collect();
+        // Any one host may share the flood's queue.
+        let others = ["a", "b", "c", "d"]
+            .map(|host| tokio::spawn(TURNS.run(host, async { STEPS.load(Ordering::Relaxed) })));
+        let steps_before = join_all(others).await.into_iter().flatten().min().unwrap();
+        assert!(steps_before <= 2 * HANDSHAKE_TURNS, "{steps_before}");
         sleep(Duration::from_millis(1_500)).await;
         assert!(flood.iter().all(tokio::task::JoinHandle::is_finished), "waiting holds no turn");
     }
