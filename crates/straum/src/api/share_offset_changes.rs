@@ -68,6 +68,9 @@ pub(super) async fn write_changes(
 ) -> Result<(), ApiError> {
     let weight = 1 + id.len() / GROUP_ID_BYTES_PER_ITEM;
     for step in changes.chunks(STEP_ITEMS.div_ceil(weight)) {
+        // The caller keeps its metadata meanwhile.
+        let may_wait = call.server.limits.memory.check_may_wait();
+        may_wait.map_err(|_| to_api_error(ResponseError::CoordinatorNotAvailable))?;
         let (id, step) = (id.clone(), step.to_vec());
         let sender = call.context.client.sender(&call.context.client_id);
         let proposed = call.server.broker.run_in_coordinator(move |coordinator| {

@@ -38,6 +38,7 @@ pub(in crate::api) async fn initialize(
     group: &StrBytes,
     topic: &Topic,
 ) -> Result<Result<(), ResponseError>, CloseConnection> {
+    call.server.limits.memory.check_may_wait()?; // The caller keeps its metadata meanwhile.
     // The request may have named only one of the partitions. The write is kept, proposed and journaled.
     let (count, memory) = (topic.logs.len(), call.scope.memory.account().empty_reservation());
     let write_bytes = (count * (group.len() + SEEK_BYTES)).min(MAX_WRITE_BATCH_BYTES);
