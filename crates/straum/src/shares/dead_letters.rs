@@ -36,6 +36,10 @@ const MAX_BATCH_BYTES: usize = 8 << 20;
 /// A batch from which records are copied may decompress to this fraction of the clients' memory.
 const DECOMPRESSION_DIVISOR: usize = 8;
 
+/// One write takes no further dead letters once it has read this many bytes of records, since the
+/// dead letters of all other groups wait for it.
+const MAX_READ_BYTES: usize = 64 << 20;
+
 /// The size at which a batch takes no further dead letters, in bytes.
 const FULL_BATCH_BYTES: usize = 1 << 20;
 
@@ -145,7 +149,9 @@ async fn build_write(
 ) -> Result<Option<WriteBatch>, ArchiveError> {
     let planned = broker.read_local(|broker| Archival::plan(broker, name));
     let Some(mut archival) = planned.await?? else { return Ok(None) };
-    while let Some(&Letter { offset, .. }) = archival.pending.front() {
+    while let Some(&Letter { offset, .. }) = archival.pending.front()
+        && archival.read_bytes < MAX_READ_BYTES
+    {
         let log = archival.name.1.clone();
         let read = move |broker: &Broker| {
             let is_retained = broker.engine().bounds(&log)?.start_offset <= offset;
@@ -200,6 +206,8 @@ struct Archival {
     archived: Vec<(Range<Offset>, Transition)>,
     /// The encoded dead letters of `archived`.
     records: Vec<u8>,
+    /// The decompressed size of the batches that have been read.
+    read_bytes: usize,
 }
 
 impl Archival {
@@ -242,7 +250,17 @@ impl Archival {
         });
         let pending: VecDeque<_> = letters.flatten().take(MAX_LETTERS).collect();
         let (topic, archived, records) = (Arc::clone(&topic.name), Vec::new(), Vec::new());
-        let archival = Self { name, topic, partition, target, batch, pending, archived, records };
+        let archival = Self {
+            name,
+            topic,
+            partition,
+            target,
+            batch,
+            pending,
+            archived,
+            records,
+            read_bytes: 0,
+        };
         Ok((!archival.pending.is_empty()).then_some(archival))
     }
 
@@ -254,8 +272,10 @@ impl Archival {
         let body = decompressor.decompress(&header, stored.bytes).unwrap_or_else(|error| {
             let (topic, partition) = (&*self.topic, self.partition);
             tracing::warn!(topic, partition, %error, "cannot decompress records; their dead letters have only headers");
+            self.read_bytes = MAX_READ_BYTES;
             Cow::default()
         });
+        self.read_bytes += body.len();
         let records = RecordIter::new(header, &body);
         let mut records =
             records.map(|it| (base + u64::from(it.offset_delta), it.content)).peekable();
