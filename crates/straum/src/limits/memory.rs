@@ -13,7 +13,7 @@
 //! A client is a principal on a host.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -42,6 +42,9 @@ const PROGRESS_BYTES: usize = 64 * 1024;
 
 /// The same timeout for a connection of a client that is much heavier than the one that waits.
 const HEAVY_CLIENT_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// How long a request waits before much heavier connections are closed, whatever they are doing.
+const BUSY_CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The shortest and the longest interval at which a waiting request looks for memory to reclaim.
 const MIN_RECLAIM_INTERVAL: Duration = Duration::from_millis(10);
@@ -114,10 +117,14 @@ struct Ledger {
     used_bytes: usize,
     /// The part of `used_bytes` that connections take by themselves.
     idle_bytes: usize,
+    /// The part of `used_bytes` that was reserved to receive requests.
+    received_bytes: usize,
     clients: Slab<ClientEntry>,
     client_ids: HashMap<String, usize>,
     connections: Slab<ConnectionEntry>,
     waiters: BTreeMap<WaiterKey, Waiter>,
+    /// The size and the ticket of each waiter whose request is in progress.
+    continuations: BTreeSet<(usize, u64)>,
     last_ticket: u64,
     /// Whether the next waiter is taken from the end of its queue. Taking turns keeps a new request
     /// from waiting until a whole queue of stalling ones has been evicted.
@@ -167,6 +174,8 @@ pub enum BlockedOn {
     Client,
     /// More memory.
     Memory,
+    /// Anything else, such as storage or another request. This is the last resort for eviction.
+    Broker,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -210,10 +219,12 @@ impl MemoryBudget {
             capacity_bytes,
             used_bytes: 0,
             idle_bytes: 0,
+            received_bytes: 0,
             clients: Slab::new(),
             client_ids: HashMap::new(),
             connections: Slab::new(),
             waiters: BTreeMap::new(),
+            continuations: BTreeSet::new(),
             last_ticket: 0,
             serves_newest: false,
             overdrawn: None,
@@ -335,7 +346,12 @@ impl Ledger {
                 Purpose::Receive if connection_bytes > SMALL_BYTES => {
                     let client = &self.clients[self.connections[connection].client];
                     let received_bytes = (client.received_bytes + bytes).min(8 * unit);
-                    client_bytes.min(3 * unit).max(received_bytes) + connection_bytes.min(2 * unit)
+                    let own_bytes = client_bytes.min(3 * unit).max(received_bytes)
+                        + connection_bytes.min(2 * unit);
+                    // Many light clients must leave room too, or none of them could finish.
+                    let awaited_bytes =
+                        self.continuations.first().map_or(0, |(bytes, _)| bytes + unit);
+                    own_bytes.max(self.received_bytes / 3).max(awaited_bytes.min(5 * unit))
                 }
                 _ => client_bytes.min(2 * unit) + (connection_bytes / 2).min(unit),
             }
@@ -358,6 +374,7 @@ impl Ledger {
         if purpose == Purpose::Receive {
             connection.received_bytes += bytes;
             self.clients[connection.client].received_bytes += bytes;
+            self.received_bytes += bytes;
         }
         connection.bytes += bytes;
         self.clients[connection.client].bytes += bytes;
@@ -370,6 +387,7 @@ impl Ledger {
         let received_bytes = connection.received_bytes.saturating_sub(connection.bytes);
         connection.received_bytes -= received_bytes;
         self.clients[connection.client].received_bytes -= received_bytes;
+        self.received_bytes -= received_bytes;
         self.clients[connection.client].bytes -= bytes;
         self.used_bytes -= bytes;
         self.overdrawn.take_if(|overdrawn| *overdrawn == id);
@@ -408,10 +426,16 @@ impl Ledger {
                     }
                     break;
                 }
-                self.waiters.remove(&key);
+                self.remove_waiter(key);
                 self.serves_newest ^= true;
             }
         }
+    }
+
+    fn remove_waiter(&mut self, key: WaiterKey) -> Option<Waiter> {
+        let waiter = self.waiters.remove(&key)?;
+        self.continuations.remove(&(waiter.bytes, key.ticket));
+        Some(waiter)
     }
 
     fn may_overdraw(&self, waiter: &Waiter, now: Instant) -> bool {
@@ -421,7 +445,7 @@ impl Ledger {
     }
 
     fn overdraw(&mut self, key: WaiterKey) {
-        if let Some(waiter) = self.waiters.remove(&key) {
+        if let Some(waiter) = self.remove_waiter(key) {
             self.charge(waiter.connection, key.purpose, waiter.bytes);
             self.overdrawn = Some(waiter.connection);
         }
@@ -496,6 +520,12 @@ impl Ledger {
                     weights.0 > 2 * client_bytes && (is_slow || now >= since + STALL_TIMEOUT);
                 let is_heavier = is_overdue && weights.1 > 2 * connection_bytes;
                 let is_at_fault = match blocked.on {
+                    BlockedOn::Broker => {
+                        return now >= since + BUSY_CLIENT_TIMEOUT
+                            && is_heavier_client
+                            && missing_bytes > 0
+                            && weights.1 > SMALL_BYTES;
+                    }
                     BlockedOn::Transfer => {
                         now >= blocked.progress_at + STALL_TIMEOUT && weights.1 > SMALL_BYTES
                             || is_heavier && missing_bytes > 0
@@ -511,7 +541,8 @@ impl Ledger {
                 };
                 is_at_fault || is_heavier_client && missing_bytes > 0
             };
-            let Some(blocked) = connection.blocked.iter().map(|(_, it)| it).find(must_yield) else {
+            let yielding = connection.blocked.iter().map(|(_, it)| it).filter(must_yield);
+            let Some(blocked) = yielding.min_by_key(|it| it.on == BlockedOn::Broker) else {
                 continue;
             };
             if blocked.on == BlockedOn::LongPoll {
@@ -728,6 +759,7 @@ impl Reservation {
             let key = WaiterKey { client, purpose, size_class: bytes.ilog2(), ticket };
             let waiter = Waiter { connection: *id, bytes, since: Instant::now(), _granted: sender };
             ledger.waiters.insert(key, waiter);
+            ledger.continuations.extend((purpose == Purpose::Continue).then_some((bytes, ticket)));
             ledger.serve_waiters(); // Memory may have been released since the first attempt.
             Queued { reservation: self, key, bytes }
         };
@@ -757,7 +789,7 @@ struct Queued<'a> {
 
 impl Drop for Queued<'_> {
     fn drop(&mut self) {
-        if self.reservation.account.budget.lock().waiters.remove(&self.key).is_none() {
+        if self.reservation.account.budget.lock().remove_waiter(self.key).is_none() {
             self.reservation.bytes.fetch_add(self.bytes, Ordering::Relaxed);
         }
     }
@@ -796,6 +828,24 @@ mod tests {
         drop((large, small, light));
         assert_eq!(budget.usage().used_bytes, 0);
         assert!(budget.lock().clients.is_empty());
+    }
+
+    /// Producers of compressed batches receive a request, and then need more to decompress it.
+    #[tokio::test(start_paused = true)]
+    async fn requests_of_many_light_clients_leave_each_other_room_to_finish() {
+        let budget = MemoryBudget::new(64 * MB, PinnedMemory::default());
+        let clients = (0..100).map(|number| {
+            let account = connect(&budget, &number.to_string());
+            async move {
+                for _ in 0..3 {
+                    let memory = account.reserve(2 * MB).await.unwrap();
+                    tokio::time::sleep(Duration::from_millis(1)).await;
+                    memory.grow(4 * MB).await.unwrap();
+                }
+            }
+        });
+        timeout(Duration::from_mins(1), futures_util::future::join_all(clients)).await.unwrap();
+        assert_eq!(budget.usage().evictions, 0);
     }
 
     #[tokio::test]

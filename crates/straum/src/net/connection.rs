@@ -123,6 +123,7 @@ pub async fn serve(
     let idle_bytes =
         if session.client.protocol.has_tls() { TLS_CONNECTION_BYTES } else { CONNECTION_BYTES };
     let account = &server.limits.memory.open_account(session.client.account_name(), idle_bytes);
+    let _evictable = account.blocked(BlockedOn::Broker);
     let (stop_writer, writer_stop) = oneshot::channel::<()>();
     // Each half stops the other: the writer stops when no requests remain, and the reader stops
     // when responses can no longer be written.

@@ -255,6 +255,23 @@ async fn connection_with_a_large_history_is_evicted_while_it_is_muted_or_waits_f
     }
 }
 
+#[tokio::test]
+async fn heavy_connection_that_waits_for_the_broker_is_evicted_last() {
+    let server = small_server();
+    let memory = &server.limits.memory;
+    Client::new(&server).create_topic("t", 1, &[]).await;
+    let (_resume, resumed) = std::sync::mpsc::channel::<()>();
+    let _paused = server.broker.read(move |_| resumed.recv().is_ok());
+    let produce = encode_frame(&produce_request("t", vec![(0, batch_of(900_000))]), 9, 1);
+    let mut heavy = Client::authenticated_as(&server, "User:heavy");
+    heavy.send(&produce).await;
+    wait_until(|| memory.usage().used_bytes > 900_000).await;
+    let hog = memory.open_account("hog".into(), 1).empty_reservation();
+    hog.resize(memory.capacity_bytes());
+    send_and_stall(&server, "User:waiting", Bytes::from_static(&[0, 0, 0, 32, 0, 18]));
+    wait_until(|| memory.usage().evictions == 1).await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn connection_does_not_wait_for_memory_forever() {
     let server = small_server();
