@@ -5,6 +5,7 @@ use std::future::pending;
 use std::mem;
 use std::time::Duration;
 
+use straum_engine::RegisterVersion;
 use tokio::time::{Instant, timeout};
 
 use crate::auth::oauth::TokenError;
@@ -114,9 +115,20 @@ pub struct AuthenticatedUser {
     mechanism: Mechanism,
     /// When the session expires, unless the client re-authenticates.
     expires_at: Option<Instant>,
+    /// The mechanism and version of the stored credential that is used, if any.
+    credential: Option<(ScramMechanism, RegisterVersion)>,
 }
 
 impl AuthenticatedUser {
+    /// Fails if the credential has been deleted or replaced while the login was in progress.
+    fn check_credential(&self, auth: &Authenticator) -> Result<(), AuthenticationError> {
+        let image = auth.broker.image();
+        let is_current =
+            |(scram, version)| image.users().credential_version(scram, &self.name) == version;
+        let is_current = self.credential.is_none_or(is_current);
+        is_current.then_some(()).ok_or_else(|| AuthenticationError::invalid_credentials(&self.name))
+    }
+
     fn used_scram_credential(&self) -> bool {
         self.mechanism != Mechanism::OauthBearer
     }
@@ -151,7 +163,10 @@ async fn find_credential(
         _ => (ScramMechanism::ALL.into_iter().find_map(find), ScramMechanism::Sha256),
     };
     let credential = stored.cloned().unwrap_or_else(|| users.fake_credential(scram, name));
-    Ok((AuthenticatedUser { name: name.to_owned(), mechanism, expires_at: None }, credential))
+    let used = Some((credential.mechanism, users.credential_version(credential.mechanism, name)));
+    let user =
+        AuthenticatedUser { name: name.to_owned(), mechanism, expires_at: None, credential: used };
+    Ok((user, credential))
 }
 
 /// The SASL state of a connection.
@@ -273,6 +288,7 @@ impl SaslSession {
                 let server_final = exchange.finish(token);
                 let server_final = server_final
                     .ok_or_else(|| AuthenticationError::invalid_credentials(&user.name))?;
+                user.check_credential(auth)?;
                 self.complete(user, server_final.into_bytes())
             }
             SaslState::Idle | SaslState::Failed => Err(AuthenticationError::NoMechanism),
@@ -308,6 +324,7 @@ impl SaslSession {
             plain::parse_message(token).ok_or(AuthenticationError::Malformed("PLAIN"))?;
         let (user, credential) = find_credential(Mechanism::Plain, name, auth).await?;
         if auth.passwords.verify(name, credential, password).await {
+            user.check_credential(auth)?;
             self.complete(user, Vec::new())
         } else {
             Err(AuthenticationError::invalid_credentials(name))
@@ -326,7 +343,10 @@ impl SaslSession {
             Ok((name, lifetime)) if authorization_id.is_empty() || authorization_id == name => {
                 let expires_at = Some(Instant::now() + lifetime);
                 let mechanism = Mechanism::OauthBearer;
-                self.complete(AuthenticatedUser { name, mechanism, expires_at }, Vec::new())
+                self.complete(
+                    AuthenticatedUser { name, mechanism, expires_at, credential: None },
+                    Vec::new(),
+                )
             }
             Ok(_) => Err(AuthenticationError::AuthorizationIdMismatch),
             Err(reason) => {

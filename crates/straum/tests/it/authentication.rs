@@ -352,6 +352,18 @@ async fn altering_users_requires_super_user_or_anonymous_if_none_is_configured()
 }
 
 #[tokio::test]
+async fn replaced_password_does_not_complete_an_earlier_exchange() {
+    let server = server_with_alice().await;
+    let (mut admin, mut client) = (Client::new(&server), Client::unauthenticated(&server));
+    client.call(&handshake_request(ALICE.mechanism.name()), 1).await;
+    let first = client.call(&sasl_authenticate_request(ALICE.client_first_message()), 1).await;
+    let change = alter_credentials_request(&[], &[("alice", 1, 4_096)]);
+    assert_eq!(alter_error_codes(&mut admin, &change).await, [0]);
+    let proof = sasl_authenticate_request(ALICE.client_final_message(&first.auth_bytes));
+    assert_eq!(client.call(&proof, 1).await.error_code, SaslAuthenticationFailed.code());
+}
+
+#[tokio::test]
 async fn deleting_user_disconnects_but_changing_password_does_not() {
     let server = server_with_alice().await;
     let (mut admin, mut client) = (Client::new(&server), Client::unauthenticated(&server));
