@@ -98,7 +98,11 @@ impl<'a> AdminOperation<'a> {
                     return Err(partition_limit_error());
                 }
                 Ok(outcomes) => return Ok((value, outcomes)),
-                Err(WriteError::Conflict) if Instant::now() < self.deadline => {
+                // The operation keeps its first image while it retries.
+                Err(WriteError::Conflict)
+                    if Instant::now() < self.deadline
+                        && self.call.server.limits.memory.check_may_wait().is_ok() =>
+                {
                     image = broker.image();
                 }
                 Err(error) => return Err((error.error_code(), error.to_string())),
