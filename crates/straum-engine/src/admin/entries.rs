@@ -92,9 +92,9 @@ fn read_wal_segment(
     visit: Visitor<'_>,
 ) -> Result<(Position, bool)> {
     let name = &wal_segment_name(first);
-    let mut damage = match open_segment(files, name, first, journal_id) {
-        Ok(_) => None,
-        Err(error) => Some(storage.to_damage(error)?),
+    let (size_bytes, mut damage) = match open_segment(files, name, first, journal_id) {
+        Ok((header, _)) => (header.size_bytes as usize, None),
+        Err(error) => (0, Some(storage.to_damage(error)?)),
     };
     let bytes = match read_file(files, name) {
         Ok((bytes, None)) => bytes,
@@ -109,6 +109,10 @@ fn read_wal_segment(
         }
     };
     let corrupt = |pos| Damage::new(name, format!("is corrupt at byte {pos}"));
+    if bytes.len() < size_bytes {
+        // A running broker truncates a file that it has sorted and deleted.
+        damage.get_or_insert_with(|| corrupt(bytes.len()));
+    }
     // `end` is the byte position after the last intact entry.
     let (mut next, mut end) = (first, SEGMENT_HEADER_BYTES.min(bytes.len()));
     let mut pos = end;
