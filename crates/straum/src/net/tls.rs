@@ -2,13 +2,10 @@
 
 use std::hash::{BuildHasher, Hash, RandomState};
 use std::path::{Path, PathBuf};
-use std::pin::pin;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 use std::{fs, io};
 
-use futures_util::{pending, poll};
 use ring::digest;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::{self, PemObject};
@@ -20,7 +17,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::sleep;
 use tokio_rustls::server::TlsStream;
-use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
+use tokio_rustls::{Accept, LazyConfigAcceptor, StartHandshake};
 use zeroize::Zeroizing;
 
 use crate::crypto::truststore::Truststore;
@@ -32,7 +29,7 @@ use crate::net::certificates;
 /// The interval between checks of the files for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The number of handshakes that may compute at a time, and of those from one host. A step can take
+/// The number of handshakes that may sign at a time, and of those from one host. That can take
 /// several milliseconds.
 const HANDSHAKE_TURNS: usize = 8;
 const HOST_HANDSHAKE_TURNS: usize = 4;
@@ -275,21 +272,19 @@ impl TlsAcceptor {
         LazyConfigAcceptor::new(Acceptor::default(), stream).await
     }
 
-    /// Completes the handshake with a client whose `ClientHello` has been read.
-    ///
-    /// # Errors
-    /// Fails if the client disconnects or its certificate is rejected.
-    pub async fn complete_handshake(
+    /// Waits for a turn to sign the response to a `ClientHello`. Returns the rest of the handshake,
+    /// which fails if the client disconnects or its certificate is rejected.
+    pub async fn respond_to_hello(
         &self,
         handshake: StartHandshake<TcpStream>,
         client_auth: ClientAuth,
-    ) -> io::Result<TlsStream<TcpStream>> {
+    ) -> Accept<TcpStream> {
         let config = match client_auth {
             ClientAuth::None => Arc::clone(&self.current.borrow().configs.without_client_auth),
             _ => Arc::clone(&self.current.borrow().configs.with_client_auth),
         };
-        let host = handshake.io.peer_addr()?.ip();
-        self.turns.run(host, async { handshake.into_stream(config).await }).await
+        let host = handshake.io.peer_addr().ok().map(|address| address.ip());
+        self.turns.run(host, || handshake.into_stream(config)).await
     }
 }
 
@@ -308,19 +303,11 @@ impl HandshakeTurns {
         Self { all: Semaphore::new(HANDSHAKE_TURNS), by_host, hasher: RandomState::new() }
     }
 
-    /// Runs a future that needs a turn each time it is polled, and none while it waits.
-    async fn run<T>(&self, host: impl Hash, future: impl Future<Output = T>) -> T {
+    async fn run<T>(&self, host: impl Hash, step: impl FnOnce() -> T) -> T {
         let queue = usize::from(self.hasher.hash_one(host).to_le_bytes()[0]);
-        let mut future = pin!(future);
-        loop {
-            let turn = (self.by_host[queue].acquire().await, self.all.acquire().await);
-            yield_now().await; // Otherwise each would be done before the next asks for a turn.
-            if let Poll::Ready(output) = poll!(&mut future) {
-                return output;
-            }
-            drop(turn);
-            pending!(); // Until the future wakes this task.
-        }
+        let _turn = (self.by_host[queue].acquire().await, self.all.acquire().await);
+        yield_now().await; // Otherwise each would be done before the next asks for a turn.
+        step()
     }
 }
 
@@ -339,22 +326,16 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test(start_paused = true)]
-    async fn flood_of_handshakes_delays_other_hosts_by_few_steps() {
+    #[tokio::test]
+    async fn flood_of_handshakes_delays_other_hosts_by_few_signatures() {
         static TURNS: LazyLock<HandshakeTurns> = LazyLock::new(HandshakeTurns::new);
-        static STEPS: AtomicUsize = AtomicUsize::new(0);
-        let handshake = || async {
-            STEPS.fetch_add(1, Ordering::Relaxed);
-            sleep(Duration::from_secs(1)).await;
-        };
-        let flood: Vec<_> =
-            (0..100).map(|_| tokio::spawn(TURNS.run("flood", handshake()))).collect();
+        static SIGNATURES: AtomicUsize = AtomicUsize::new(0);
+        let start =
+            |host| tokio::spawn(TURNS.run(host, || SIGNATURES.fetch_add(1, Ordering::Relaxed)));
+        let _flood = ["flood"; 100].map(start);
         // Any one host may share the flood's queue.
-        let others = ["a", "b", "c", "d"]
-            .map(|host| tokio::spawn(TURNS.run(host, async { STEPS.load(Ordering::Relaxed) })));
-        let steps_before = join_all(others).await.into_iter().flatten().min().unwrap();
-        assert!(steps_before <= 2 * HANDSHAKE_TURNS, "{steps_before}");
-        sleep(Duration::from_millis(1_500)).await;
-        assert!(flood.iter().all(tokio::task::JoinHandle::is_finished), "waiting holds no turn");
+        let others = join_all(["a", "b", "c", "d"].map(start)).await;
+        let earlier = others.into_iter().flatten().min().unwrap();
+        assert!(earlier <= 2 * HANDSHAKE_TURNS, "{earlier}");
     }
 }
