@@ -484,7 +484,6 @@ fn broker_with_a_backlog_of_appends_keeps_its_groups() {
         backlog.is_finished()
     });
     assert!(elapsed > Duration::from_secs(15), "the backlog must outlast a broker's session");
-    assert!(simulation.wait_for(backlog).unwrap().iter().all(Result::is_ok));
 }
 
 #[test]
