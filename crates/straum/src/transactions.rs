@@ -66,11 +66,10 @@ struct SeenTransaction {
 }
 
 impl ConnectionTransactions {
-    /// Records that a producer initializes on this connection, which aborts any open transaction.
-    pub fn record_init(&self, engine: &Engine, transactional_id: &str) {
-        let state = engine.transaction(transactional_id);
-        let next = state.map_or(1, |it| it.number + u64::from(it.started_at_ms.is_some()));
-        self.update(transactional_id, |seen| (seen.next, seen.is_confirmed) = (next, true));
+    /// Forgets a transactional id whose producer reinitializes on this connection.
+    pub fn forget(&self, transactional_id: &str) {
+        let id = self.hasher.hash_one(transactional_id);
+        self.numbers.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
     }
 
     /// Returns the memory of the remembered ids, in bytes.
@@ -96,13 +95,17 @@ impl ConnectionTransactions {
     /// [`NO_TRANSACTION`] if the connection last saw another transaction.
     pub fn number_for_request(&self, engine: &Engine, transactional_id: &str) -> u64 {
         let current = current_transaction_number(engine, transactional_id);
+        let is_open =
+            engine.transaction(transactional_id).is_some_and(|it| it.started_at_ms.is_some());
         self.update(transactional_id, |seen| {
             let previous = mem::replace(&mut seen.next, current);
-            seen.is_confirmed &= previous == current;
+            let is_accepted = [current, NO_TRANSACTION].contains(&previous);
+            // KafkaJS cannot retry `EndTxn`, so beginning a transaction has to count as reaching it.
+            seen.is_confirmed = seen.is_confirmed && previous == current || is_accepted && !is_open;
             if seen.is_confirmed {
                 seen.endable = current;
             }
-            if [current, NO_TRANSACTION].contains(&previous) { current } else { NO_TRANSACTION }
+            if is_accepted { current } else { NO_TRANSACTION }
         })
     }
 

@@ -1,15 +1,12 @@
 //! `InitProducerId`: an idempotent producer always gets a new id, as in Kafka. A transactional
 //! producer gets the next epoch, which fences its earlier instances.
 
-use std::sync::Arc;
-
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{InitProducerIdRequest, InitProducerIdResponse, ProducerId};
 use straum_engine::{Outcome, ProducerEpoch};
 
 use super::call::{ApiCall, CloseConnection};
 use super::transactional::{producer_from_wire, producer_to_wire, propose_transaction_write};
-use crate::broker::Broker;
 use crate::metadata::image::MetadataImage;
 use crate::transactions;
 
@@ -26,11 +23,10 @@ pub(crate) async fn handle(
             })
         }),
         Some(id) => {
-            let history = Arc::clone(&call.context.producer_history);
+            call.context.producer_history.transactions.forget(&id);
             match validate_request(&call, &image, &id, &request) {
                 Ok((timeout_ms, expected)) => {
-                    let build = move |broker: &Broker| {
-                        history.transactions.record_init(broker.engine(), &id);
+                    let build = move |broker: &_| {
                         transactions::build_init_producer(broker, &id, timeout_ms, expected)
                     };
                     propose_transaction_write(&call, call.context.version >= 4, build).await?

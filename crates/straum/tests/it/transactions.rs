@@ -418,14 +418,18 @@ async fn delayed_requests_do_not_vouch_for_the_abort_behind_them() {
 }
 
 #[tokio::test]
-async fn producer_that_keeps_its_connection_never_retries_end_txn() {
-    let mut client = Client::new(&in_memory_server());
+async fn producer_that_reconnects_only_between_transactions_never_retries_end_txn() {
+    let server = in_memory_server();
+    let mut client = Client::new(&server);
     client.create_topic("t", 1, &[]).await;
     for _ in 0..2 {
         let mut producer = TxnProducer::new(&mut client, "a", 1).await;
         for is_commit in [true, false, true] {
             producer.send(&mut client, "t", "1").await;
             assert_eq!(client.call(&producer.end_txn_request(is_commit), 4).await.error_code, 0);
+            if !is_commit {
+                client = Client::new(&server);
+            }
         }
         producer.send(&mut client, "t", "left open").await;
     }
