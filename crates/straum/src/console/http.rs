@@ -114,7 +114,7 @@ async fn serve_https(stream: TcpStream, tls: Arc<TlsAcceptor>, router: Router) -
     }
     let handshake = async {
         let hello = tls.read_client_hello(stream).await?;
-        tls.respond_to_hello(hello, ClientAuth::None).await.await
+        tls.complete_handshake(hello, ClientAuth::None).await
     };
     serve_http(timeout(HANDSHAKE_TIMEOUT, handshake).await??, router).await
 }

@@ -234,8 +234,7 @@ async fn serve_tls_connection(
     let deadline = session.authentication_deadline().unwrap_or_else(Instant::now);
     let handshake =
         with_handshake_timeout(server, deadline, false, tls.read_client_hello(stream)).await?;
-    // The timeouts exclude the wait for a turn, or a reconnect storm would never end.
-    let stream = tls.respond_to_hello(handshake, listener.client_auth).await;
+    let stream = tls.complete_handshake(handshake, listener.client_auth);
     let client = Arc::clone(&session.client);
     let report_failure = |reason: &str| {
         server.metrics.record_authentication(false);

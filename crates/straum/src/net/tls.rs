@@ -1,6 +1,5 @@
 //! TLS for listeners: performs handshakes, and reloads the certificate when its files change.
 
-use std::hash::{BuildHasher, Hash, RandomState};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,11 +12,11 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::Acceptor;
 use rustls::server::NoServerSessionStorage;
 use tokio::net::TcpStream;
-use tokio::sync::{Semaphore, watch};
-use tokio::task::{spawn_blocking, yield_now};
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tokio_rustls::server::TlsStream;
-use tokio_rustls::{Accept, LazyConfigAcceptor, StartHandshake};
+use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 use zeroize::Zeroizing;
 
 use crate::crypto::truststore::Truststore;
@@ -28,11 +27,6 @@ use crate::net::certificates;
 
 /// The interval between checks of the files for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
-
-/// The number of handshakes that may sign at a time, and of those from one host. That can take
-/// several milliseconds.
-const HANDSHAKE_TURNS: usize = 8;
-const HOST_HANDSHAKE_TURNS: usize = 4;
 
 /// The first byte of a TLS connection: the content type of a handshake record.
 const HANDSHAKE_CONTENT_TYPE: u8 = 22;
@@ -177,7 +171,6 @@ pub struct TlsAcceptor {
     files: TlsFilePaths,
     metrics: Metrics,
     current: watch::Sender<LoadedConfig>,
-    turns: HandshakeTurns,
 }
 
 #[derive(Debug)]
@@ -217,8 +210,7 @@ impl TlsAcceptor {
         let (configs, expires_s) = files.build_config(&contents)?;
         report_certificate_expiry(&metrics, expires_s);
         let current = LoadedConfig { configs, fingerprint: Some(hash_contents(&contents)) };
-        let turns = HandshakeTurns::new();
-        Ok(Self { files, metrics, current: watch::Sender::new(current), turns })
+        Ok(Self { files, metrics, current: watch::Sender::new(current) })
     }
 
     /// Reloads the files. If they have changed and are valid together, new connections use them.
@@ -272,42 +264,20 @@ impl TlsAcceptor {
         LazyConfigAcceptor::new(Acceptor::default(), stream).await
     }
 
-    /// Waits for a turn to sign the response to a `ClientHello`. Returns the rest of the handshake,
-    /// which fails if the client disconnects or its certificate is rejected.
-    pub async fn respond_to_hello(
+    /// Completes the handshake with a client whose `ClientHello` has been read.
+    ///
+    /// # Errors
+    /// Fails if the client disconnects or its certificate is rejected.
+    pub async fn complete_handshake(
         &self,
         handshake: StartHandshake<TcpStream>,
         client_auth: ClientAuth,
-    ) -> Accept<TcpStream> {
+    ) -> io::Result<TlsStream<TcpStream>> {
         let config = match client_auth {
             ClientAuth::None => Arc::clone(&self.current.borrow().configs.without_client_auth),
             _ => Arc::clone(&self.current.borrow().configs.with_client_auth),
         };
-        let host = handshake.io.peer_addr().ok().map(|address| address.ip());
-        self.turns.run(host, || handshake.into_stream(config)).await
-    }
-}
-
-/// Makes a flood of handshakes queue here, and not in the runtime ahead of established connections.
-#[derive(Debug)]
-struct HandshakeTurns {
-    all: Semaphore,
-    /// Indexed by one byte of the host's hash.
-    by_host: Vec<Semaphore>,
-    hasher: RandomState,
-}
-
-impl HandshakeTurns {
-    fn new() -> Self {
-        let by_host = (0..=u8::MAX).map(|_| Semaphore::new(HOST_HANDSHAKE_TURNS)).collect();
-        Self { all: Semaphore::new(HANDSHAKE_TURNS), by_host, hasher: RandomState::new() }
-    }
-
-    async fn run<T>(&self, host: impl Hash, step: impl FnOnce() -> T) -> T {
-        let queue = usize::from(self.hasher.hash_one(host).to_le_bytes()[0]);
-        let _turn = (self.by_host[queue].acquire().await, self.all.acquire().await);
-        yield_now().await; // Otherwise each would be done before the next asks for a turn.
-        step()
+        handshake.into_stream(config).await
     }
 }
 
@@ -315,27 +285,4 @@ impl HandshakeTurns {
 /// the client sent no certificate.
 pub fn client_subject(stream: &TlsStream<TcpStream>) -> Option<String> {
     certificates::subject(stream.get_ref().1.peer_certificates()?.first()?)
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::LazyLock;
-    use std::sync::atomic::{AtomicUsize, Ordering};
-
-    use futures_util::future::join_all;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn flood_of_handshakes_delays_other_hosts_by_few_signatures() {
-        static TURNS: LazyLock<HandshakeTurns> = LazyLock::new(HandshakeTurns::new);
-        static SIGNATURES: AtomicUsize = AtomicUsize::new(0);
-        let start =
-            |host| tokio::spawn(TURNS.run(host, || SIGNATURES.fetch_add(1, Ordering::Relaxed)));
-        let _flood = ["flood"; 100].map(start);
-        // Any one host may share the flood's queue.
-        let others = join_all(["a", "b", "c", "d"].map(start)).await;
-        let earlier = others.into_iter().flatten().min().unwrap();
-        assert!(earlier <= 2 * HANDSHAKE_TURNS, "{earlier}");
-    }
 }
