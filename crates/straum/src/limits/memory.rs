@@ -359,7 +359,8 @@ impl Ledger {
 
     fn try_charge(&mut self, connection: usize, purpose: Purpose, bytes: usize) -> bool {
         // Opening a connection never waits, so idle ones can fill the headroom of light clients.
-        let is_light = self.weights(connection).0 + bytes <= self.capacity_bytes / 64;
+        let is_light = self.weights(connection).0 + bytes <= self.capacity_bytes / 64
+            && (purpose == Purpose::Continue || bytes <= SMALL_BYTES);
         let used_bytes = self.used_bytes - if is_light { self.idle_bytes } else { 0 };
         let required_bytes = self.required_bytes(connection, purpose, bytes);
         let fits = used_bytes + required_bytes <= self.capacity_bytes;
