@@ -943,7 +943,7 @@ fn corrupt_trailer_loses_nothing_although_no_register_has_the_last_version() {
 fn packed_payloads_survive_the_loss_of_the_only_snapshot() {
     let (location, mut journal, _) = populate(true, 12, 0);
     let log = &topic_log(1, 0);
-    (0..4).for_each(|_| _ = journal.append(log, &[b'p'; 100_000]));
+    (0..4).for_each(|_| _ = journal.append(log, &vec![b'p'; 100_000]));
     (0..40).for_each(|_| _ = journal.append(log, b"p0"));
     let originals = location.files();
     (0..10).for_each(|_| journal.append_to_all_logs(1));

@@ -163,10 +163,9 @@ async fn find_credential(
         _ => (ScramMechanism::ALL.into_iter().find_map(find), ScramMechanism::Sha256),
     };
     let credential = stored.cloned().unwrap_or_else(|| users.fake_credential(scram, name));
-    let used = Some((credential.mechanism, users.credential_version(credential.mechanism, name)));
-    let user =
-        AuthenticatedUser { name: name.to_owned(), mechanism, expires_at: None, credential: used };
-    Ok((user, credential))
+    let version = users.credential_version(credential.mechanism, name);
+    let (name, source) = (name.to_owned(), Some((credential.mechanism, version)));
+    Ok((AuthenticatedUser { name, mechanism, expires_at: None, credential: source }, credential))
 }
 
 /// The SASL state of a connection.
