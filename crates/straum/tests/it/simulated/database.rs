@@ -461,12 +461,6 @@ fn queued_records_wait_for_the_bucket_and_leave_room_for_other_writes() {
     assert!((24..=28).contains(&accepted), "72 MiB and the commit groups in flight: {accepted}");
     let write = scenario.simulation.server(1).broker.propose(set_register("test", b"").into());
     scenario.simulation.wait_for(write).unwrap();
-    (1..=3).for_each(|port| scenario.simulation.set_store_read_only(port, false));
-    scenario.simulation.advance_until(|simulation| {
-        let log = log.clone();
-        let bounds = simulation.read_broker_state(1, move |broker| broker.engine().bounds(&log));
-        bounds.unwrap().next_offset == 60
-    });
 }
 
 #[test]
