@@ -480,9 +480,9 @@ fn either_snapshot_of_a_copy_or_a_repair_leads_to_the_same_register_versions() {
             let mut files = location.files();
             let last = files.keys().rfind(|name| name.starts_with("segment/")).unwrap().clone();
             files.insert(last, vec![0; 100]);
-            let damaged = Location::new(true, &files);
-            repair(&damaged);
-            damaged
+            let corrupt = Location::new(true, &files);
+            repair(&corrupt);
+            corrupt
         };
         if is_repaired {
             restored = lose_last_snapshot(&restored);
@@ -959,12 +959,12 @@ fn packed_payloads_survive_the_loss_of_the_only_snapshot() {
             bytes[pos] ^= 1;
         }
     }
-    let damaged = Location::new(true, &files);
-    assert_eq!(verify(&damaged).losses, []);
+    let corrupt = Location::new(true, &files);
+    assert_eq!(verify(&corrupt).losses, []);
 
-    repair(&damaged);
+    repair(&corrupt);
 
-    assert!(damaged.start(false).unwrap().contents() == journal.contents());
+    assert!(corrupt.start(false).unwrap().contents() == journal.contents());
 }
 
 #[test]

@@ -65,7 +65,7 @@ impl PasswordVerifier {
             return true; // A concurrent check has just verified it.
         }
         let password = Secret::from(password);
-        // The check goes on if the client hangs up, so it owns the permit.
+        // The check continues if the client disconnects, so it owns the permit.
         let check = run_blocking(move || (credential.verify_password(&password), permit)).await;
         let is_valid = check.as_ref().is_ok_and(|(is_valid, _)| *is_valid);
         if let Some(tag) = tag.filter(|_| is_valid) {

@@ -147,7 +147,7 @@ impl RetryingClient {
     }
 
     /// Sends a request, and sends it again while the first attempt is overdue. Returns the first
-    /// response, or the last error. The first attempt goes on, so a slow transfer loses no progress.
+    /// response, or the last error. The first attempt continues, so a slow transfer is not restarted.
     async fn send_with_hedges(&self, request: &Request) -> Result<HttpResponse, AttemptError> {
         let started_at = Instant::now();
         let attempt = |permit: Option<_>| async move {
