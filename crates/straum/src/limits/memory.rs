@@ -1,19 +1,25 @@
 //! The memory budget for connections, requests and responses. It only counts bytes.
 //!
-//! A request reserves memory before it uses it, and waits if there is too little. Two rules keep
-//! one client from making the others wait:
+//! A request reserves memory before it uses it, and waits if there is too little. It may need more
+//! later, as for decompression. Three rules keep requests from blocking each other:
 //!
 //! - **Headroom.** A reservation must leave memory free, and the more its client and its connection
 //!   hold, the more it must leave (the dynamic thresholds of Choudhury and Hahne, 1998). The
 //!   heaviest client therefore waits first, and light ones still find memory.
+//! - **Admission.** A request is received only if one of those in progress could still grow, were
+//!   all the others to keep what they were received with (as in Dijkstra's banker's algorithm).
 //! - **Eviction.** While a request waits, a connection that holds memory at its client's pace is
 //!   closed if it has stalled, or if it is much heavier than the one that waits. A long poll is
 //!   ended instead.
 //!
+//! Heartbeats must get through regardless, so a connection's requests are exempt from admission
+//! while they take no more memory than the connection itself. The connection limit leaves room for
+//! that.
+//!
 //! A client is a principal on a host.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -32,8 +38,7 @@ pub const TLS_CONNECTION_BYTES: usize = 16 * 1024;
 /// The budget thereby also limits the number of such threads.
 pub const READ_THREAD_BYTES: usize = 1024 * 1024;
 
-/// A connection that holds less than this, in bytes, is never evicted for having stalled, and its
-/// requests need no extra headroom.
+/// A connection that holds less than this, in bytes, is never evicted for having stalled.
 const SMALL_BYTES: usize = 16 * 1024;
 
 /// A connection has stalled if it transfers less than [`PROGRESS_BYTES`] in this time.
@@ -123,14 +128,16 @@ struct Ledger {
     client_ids: HashMap<String, usize>,
     connections: Slab<ConnectionEntry>,
     waiters: BTreeMap<WaiterKey, Waiter>,
-    /// The size and the ticket of each waiter whose request is in progress.
-    continuations: BTreeSet<(usize, u64)>,
+    /// The most that a request in progress has waited for, decaying once it has been served. The
+    /// next requests are likely to need as much.
+    awaited_bytes: usize,
     last_ticket: u64,
     /// Whether the next waiter is taken from the end of its queue. Taking turns keeps a new request
     /// from waiting until a whole queue of stalling ones has been evicted.
     serves_newest: bool,
     /// The connection that was last served from the headroom, until it releases memory.
     overdrawn: Option<usize>,
+    overdrawn_at: Instant,
     reclaimed_at: Instant,
     evictions: u64,
 }
@@ -140,8 +147,6 @@ struct ClientEntry {
     name: String,
     /// Includes the idle memory of its connections.
     bytes: usize,
-    /// The part of `bytes` that was reserved to receive requests.
-    received_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -150,6 +155,7 @@ struct ConnectionEntry {
     idle_bytes: usize,
     /// The memory of its requests.
     bytes: usize,
+    /// The part of `bytes` that was reserved to receive requests.
     received_bytes: usize,
     /// The [`Blocked`] guards of its reader and its writer.
     blocked: Slab<BlockedEntry>,
@@ -224,10 +230,11 @@ impl MemoryBudget {
             client_ids: HashMap::new(),
             connections: Slab::new(),
             waiters: BTreeMap::new(),
-            continuations: BTreeSet::new(),
+            awaited_bytes: 0,
             last_ticket: 0,
             serves_newest: false,
             overdrawn: None,
+            overdrawn_at: Instant::now(),
             reclaimed_at: Instant::now(),
             evictions: 0,
         };
@@ -235,7 +242,7 @@ impl MemoryBudget {
     }
 
     /// Returns how many idle connections of `connection_bytes` each a budget has room for, beside
-    /// the largest request.
+    /// either the largest request or a small one from each of them.
     pub fn max_connections(capacity_bytes: usize, connection_bytes: usize) -> usize {
         capacity_bytes / 5 * 2 / connection_bytes
     }
@@ -309,9 +316,7 @@ impl MemoryBudget {
 
 impl Ledger {
     fn add_to_client(&mut self, name: String, bytes: usize) -> usize {
-        let new = |name: &String| {
-            self.clients.insert(ClientEntry { name: name.clone(), bytes: 0, received_bytes: 0 })
-        };
+        let new = |name: &String| self.clients.insert(ClientEntry { name: name.clone(), bytes: 0 });
         let id = *self.client_ids.entry(name).or_insert_with_key(new);
         self.clients[id].bytes += bytes;
         id
@@ -334,36 +339,29 @@ impl Ledger {
         (self.clients[connection.client].bytes, connection.bytes)
     }
 
-    /// Returns the free memory that it takes to reserve `bytes`, including the headroom.
-    fn required_bytes(&self, connection: usize, purpose: Purpose, bytes: usize) -> usize {
+    /// Returns how much memory must be released before `bytes` can be reserved.
+    fn missing_bytes(&self, connection: usize, purpose: Purpose, bytes: usize) -> usize {
         let (client_bytes, connection_bytes) = self.weights(connection);
         let (client_bytes, connection_bytes) = (client_bytes + bytes, connection_bytes + bytes);
         let unit = self.capacity_bytes / 16;
-        // New requests stop earlier, so that those in progress find the memory to finish. Those of
-        // one client leave room for the largest.
-        bytes
-            + match purpose {
-                Purpose::Receive if connection_bytes > SMALL_BYTES => {
-                    let client = &self.clients[self.connections[connection].client];
-                    let received_bytes = (client.received_bytes + bytes).min(8 * unit);
-                    let own_bytes = client_bytes.min(3 * unit).max(received_bytes)
-                        + connection_bytes.min(2 * unit);
-                    // Many light clients must leave room too, or none of them could finish.
-                    let awaited_bytes =
-                        self.continuations.first().map_or(0, |(bytes, _)| bytes + unit);
-                    own_bytes.max(self.received_bytes / 3).max(awaited_bytes.min(5 * unit))
-                }
-                _ => client_bytes.min(2 * unit) + (connection_bytes / 2).min(unit),
-            }
+        let unavailable_bytes = if connection_bytes <= self.connections[connection].idle_bytes {
+            // Opening a connection never waits, so idle ones may have filled the headroom.
+            self.used_bytes - self.idle_bytes + client_bytes.min(2 * unit)
+        } else if purpose == Purpose::Continue {
+            self.used_bytes + client_bytes.min(2 * unit) + (connection_bytes / 2).min(unit)
+        } else {
+            // What a request may grow by, and some of the headroom that it then needs.
+            let growth_bytes = self.awaited_bytes.max(2 * unit) + 2 * unit;
+            // The limit keeps one client's huge requests from closing admission for all others.
+            let set_aside_bytes = (self.idle_bytes + growth_bytes).min(14 * unit);
+            let headroom_bytes = client_bytes.min(3 * unit) + connection_bytes.min(2 * unit);
+            self.used_bytes.max(self.received_bytes + set_aside_bytes) + headroom_bytes
+        };
+        (unavailable_bytes + bytes).saturating_sub(self.capacity_bytes)
     }
 
     fn try_charge(&mut self, connection: usize, purpose: Purpose, bytes: usize) -> bool {
-        // Opening a connection never waits, so idle ones can fill the headroom of light clients.
-        let is_light = self.weights(connection).0 + bytes <= self.capacity_bytes / 64
-            && (purpose == Purpose::Continue || bytes <= SMALL_BYTES);
-        let used_bytes = self.used_bytes - if is_light { self.idle_bytes } else { 0 };
-        let required_bytes = self.required_bytes(connection, purpose, bytes);
-        let fits = used_bytes + required_bytes <= self.capacity_bytes;
+        let fits = self.missing_bytes(connection, purpose, bytes) == 0;
         if fits {
             self.charge(connection, purpose, bytes);
         }
@@ -374,7 +372,6 @@ impl Ledger {
         let connection = &mut self.connections[connection];
         if purpose == Purpose::Receive {
             connection.received_bytes += bytes;
-            self.clients[connection.client].received_bytes += bytes;
             self.received_bytes += bytes;
         }
         connection.bytes += bytes;
@@ -387,7 +384,6 @@ impl Ledger {
         connection.bytes -= bytes;
         let received_bytes = connection.received_bytes.saturating_sub(connection.bytes);
         connection.received_bytes -= received_bytes;
-        self.clients[connection.client].received_bytes -= received_bytes;
         self.received_bytes -= received_bytes;
         self.clients[connection.client].bytes -= bytes;
         self.used_bytes -= bytes;
@@ -427,16 +423,15 @@ impl Ledger {
                     }
                     break;
                 }
-                self.remove_waiter(key);
+                self.waiters.remove(&key);
                 self.serves_newest ^= true;
             }
         }
     }
 
-    fn remove_waiter(&mut self, key: WaiterKey) -> Option<Waiter> {
-        let waiter = self.waiters.remove(&key)?;
-        self.continuations.remove(&(waiter.bytes, key.ticket));
-        Some(waiter)
+    /// Returns the waiters whose requests are in progress.
+    fn stuck_waiters(&self) -> impl Iterator<Item = &Waiter> {
+        self.waiters.iter().filter(|(key, _)| key.purpose == Purpose::Continue).map(|(_, it)| it)
     }
 
     fn may_overdraw(&self, waiter: &Waiter, now: Instant) -> bool {
@@ -446,9 +441,9 @@ impl Ledger {
     }
 
     fn overdraw(&mut self, key: WaiterKey) {
-        if let Some(waiter) = self.remove_waiter(key) {
+        if let Some(waiter) = self.waiters.remove(&key) {
             self.charge(waiter.connection, key.purpose, waiter.bytes);
-            self.overdrawn = Some(waiter.connection);
+            (self.overdrawn, self.overdrawn_at) = (Some(waiter.connection), Instant::now());
         }
     }
 
@@ -458,6 +453,8 @@ impl Ledger {
             return;
         }
         self.reclaimed_at = now;
+        self.awaited_bytes =
+            self.stuck_waiters().map(|it| it.bytes).fold(self.awaited_bytes / 8 * 7, usize::max);
         self.serve_waiters();
         let starving =
             || self.waiters.iter().filter(|(_, it)| now >= it.since + STARVATION_TIMEOUT);
@@ -491,18 +488,18 @@ impl Ledger {
         now: Instant,
     ) {
         let Waiter { connection: waiting, bytes, since, .. } = self.waiters[&key];
-        let mut missing_bytes =
-            self.required_bytes(waiting, key.purpose, bytes).saturating_sub(self.free_bytes());
-        let stuck = self.waiters.iter().filter(|(key, _)| key.purpose == Purpose::Continue);
-        let least_bytes = stuck.clone().map(|(_, waiter)| waiter.bytes).min().unwrap_or(0);
-        let stuck: HashSet<_> = stuck.map(|(_, waiter)| waiter.connection).collect();
+        let mut missing_bytes = self.missing_bytes(waiting, key.purpose, bytes);
+        let least_bytes = self.stuck_waiters().map(|waiter| waiter.bytes).min().unwrap_or(0);
+        let stuck: HashSet<_> = self.stuck_waiters().map(|waiter| waiter.connection).collect();
+        // An overdraft makes its connection the heaviest. It needs time to use it.
+        let spared = self.overdrawn.filter(|_| now < self.overdrawn_at + HEAVY_CLIENT_TIMEOUT);
         let (mut candidates, mut stuck_bytes) = (Vec::new(), 0);
         for (id, connection) in &self.connections {
             stuck_bytes += connection.idle_bytes;
             if connection.is_evicted {
                 missing_bytes = missing_bytes.saturating_sub(connection.bytes);
             } else if connection.bytes > 0 && !connection.blocked.is_empty() {
-                candidates.extend((id != waiting).then_some(id));
+                candidates.extend((id != waiting && Some(id) != spared).then_some(id));
                 stuck_bytes += if stuck.contains(&id) { connection.bytes } else { 0 };
             }
         }
@@ -571,12 +568,10 @@ impl Account {
     /// Moves the account to another client, as after authentication.
     pub fn set_client(&self, client: String) {
         let mut ledger = self.budget.lock();
-        let ConnectionEntry { client: previous, idle_bytes, bytes, received_bytes, .. } =
+        let ConnectionEntry { client: previous, idle_bytes, bytes, .. } =
             ledger.connections[self.id];
         let client = ledger.add_to_client(client, idle_bytes + bytes);
         ledger.connections[self.id].client = client;
-        ledger.clients[client].received_bytes += received_bytes;
-        ledger.clients[previous].received_bytes -= received_bytes;
         ledger.remove_from_client(previous, idle_bytes + bytes);
     }
 
@@ -760,7 +755,9 @@ impl Reservation {
             let key = WaiterKey { client, purpose, size_class: bytes.ilog2(), ticket };
             let waiter = Waiter { connection: *id, bytes, since: Instant::now(), _granted: sender };
             ledger.waiters.insert(key, waiter);
-            ledger.continuations.extend((purpose == Purpose::Continue).then_some((bytes, ticket)));
+            if purpose == Purpose::Continue {
+                ledger.awaited_bytes = ledger.awaited_bytes.max(bytes);
+            }
             ledger.serve_waiters(); // Memory may have been released since the first attempt.
             Queued { reservation: self, key, bytes }
         };
@@ -790,7 +787,7 @@ struct Queued<'a> {
 
 impl Drop for Queued<'_> {
     fn drop(&mut self) {
-        if self.reservation.account.budget.lock().remove_waiter(self.key).is_none() {
+        if self.reservation.account.budget.lock().waiters.remove(&self.key).is_none() {
             self.reservation.bytes.fetch_add(self.bytes, Ordering::Relaxed);
         }
     }
@@ -800,7 +797,8 @@ impl Drop for Queued<'_> {
 mod tests {
     use std::pin::pin;
 
-    use futures_util::FutureExt;
+    use futures_util::stream::FuturesUnordered;
+    use futures_util::{FutureExt, StreamExt};
 
     use super::*;
 
@@ -825,39 +823,70 @@ mod tests {
         let large = fill(&budget, "heavy", 2 * MB);
         let small = fill(&budget, "heavy", 100_000);
         let light = fill(&budget, "light", MB);
-        assert!(large.len() > 12 && small.len() > 10 && light.len() > 10);
+        assert!(large.len() > 12 && small.len() > 10 && light.len() > 4);
         drop((large, small, light));
         assert_eq!(budget.usage().used_bytes, 0);
         assert!(budget.lock().clients.is_empty());
     }
 
-    /// Producers of compressed batches receive a request, and then need more to decompress it.
-    #[tokio::test(start_paused = true)]
-    async fn requests_of_many_light_clients_leave_each_other_room_to_finish() {
-        let budget = MemoryBudget::new(64 * MB, PinnedMemory::default());
-        let clients = (0..100).map(|number| {
-            let account = connect(&budget, &number.to_string());
-            async move {
-                for _ in 0..3 {
-                    let memory = account.reserve(2 * MB).await.unwrap();
-                    tokio::time::sleep(Duration::from_millis(1)).await;
-                    memory.grow(4 * MB).await.unwrap();
+    /// Well-behaved producers of compressed batches: each receives a request, needs more memory to
+    /// decompress it, and reconnects if it is evicted. Returns the number of evictions.
+    async fn run_producers(
+        (connections, clients): (usize, usize),
+        (frame_bytes, growth_bytes): (usize, usize),
+    ) -> u64 {
+        let budget = &MemoryBudget::new(2 * MB, PinnedMemory::default());
+        let producer = |number: usize| async move {
+            let mut remaining = 2;
+            while remaining > 0 {
+                let account = budget.open_account((number % clients).to_string(), CONNECTION_BYTES);
+                let _evictable = account.blocked(BlockedOn::Broker);
+                tokio::time::sleep(Duration::from_millis(1)).await;
+                let requests = async {
+                    while remaining > 0 {
+                        let memory = account.reserve(frame_bytes).await.unwrap();
+                        tokio::time::sleep(Duration::from_millis(1)).await;
+                        memory.grow(growth_bytes).await.unwrap();
+                        assert!(budget.usage().used_bytes <= budget.capacity_bytes());
+                        tokio::time::sleep(Duration::from_millis(1)).await;
+                        memory.resize(frame_bytes);
+                        remaining -= 1;
+                    }
+                };
+                tokio::select! {
+                    () = requests => {}
+                    () = account.evicted() => {}
                 }
             }
-        });
-        timeout(Duration::from_mins(1), futures_util::future::join_all(clients)).await.unwrap();
-        assert_eq!(budget.usage().evictions, 0);
+        };
+        let all: FuturesUnordered<_> = (0..connections).map(producer).collect();
+        let case = (connections, clients, frame_bytes, growth_bytes);
+        assert!(timeout(Duration::from_secs(40), all.count()).await.is_ok(), "livelock: {case:?}");
+        budget.usage().evictions
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn well_behaved_clients_all_finish_and_are_evicted_only_for_unusual_growth() {
+        let most = MemoryBudget::max_connections(2 * MB, CONNECTION_BYTES);
+        for connections in [(20, 1), (20, 20), (most, 1), (most, 10), (most, most)] {
+            for frame_bytes in [4_000, CONNECTION_BYTES, 15_000, 125_000] {
+                let evictions = run_producers(connections, (frame_bytes, 250_000)).await;
+                assert_eq!(evictions, 0, "{connections:?} {frame_bytes}");
+            }
+            for frame_bytes in [15_000, 125_000] {
+                run_producers(connections, (frame_bytes, 750_000)).await;
+            }
+        }
     }
 
     #[tokio::test]
-    async fn idle_connections_do_not_take_the_headroom_of_a_light_client() {
+    async fn idle_connections_do_not_take_the_headroom_of_small_requests() {
         let budget = MemoryBudget::new(64 * MB, PinnedMemory::default());
         let _slow = fill(&budget, "heavy", 2 * MB);
         let _idle = budget.open_account("heavy".into(), 40 * MB);
-        assert_eq!(
-            [1_000, 2 * MB].map(|bytes| fill(&budget, "light", bytes).is_empty()),
-            [false, true]
-        );
+        let light = budget.open_account("light".into(), CONNECTION_BYTES);
+        let fits = |bytes| light.reserve(bytes).now_or_never().is_some();
+        assert_eq!([4_000, 20_000].map(fits), [true, false]);
     }
 
     #[tokio::test(start_paused = true)]
