@@ -113,6 +113,11 @@ impl<'r> Client<'r> {
         Ok(Connection::open(self.run.resolve_advertised(&host, port))?)
     }
 
+    /// Replaces the connection. If that fails, the next request tries again.
+    pub(super) fn reconnect(&mut self) {
+        self.connection = self.connect().ok();
+    }
+
     /// Drops the coordinator connection on `NOT_COORDINATOR`, and the cached leaders on any error,
     /// so that the next request rediscovers its broker.
     pub(super) fn invalidate_routing(&mut self, cause: &OperationError) {
@@ -163,6 +168,13 @@ impl<'r> Client<'r> {
     ) -> Result<A, RequestError> {
         let response = self.connect_and_call(request, timeout);
         response.inspect_err(|error| self.run.record_malformed_response(error))
+    }
+
+    /// Sends a request if the client is still connected, and ignores the response.
+    pub(super) fn deliver<A>(&mut self, request: &Request<A>) {
+        if self.connection.is_some() {
+            self.call(request, TRANSACTIONAL_RESPONSE_TIMEOUT).ok();
+        }
     }
 
     fn connect_and_call<A>(

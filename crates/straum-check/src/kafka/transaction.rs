@@ -4,16 +4,17 @@
 //! Source: Kafka's `TransactionManager`.
 
 use std::collections::{HashMap, HashSet};
+use std::mem;
 use std::time::Duration;
 
 use super::batch::{self, ProducerSequence};
 use super::client::{Client, RESPONSE_TIMEOUT};
 use super::member::first_error;
 use super::producer::unix_time_ms;
-use super::requests::CoordinatorKey;
 use super::requests::transactions::{
     self as requests, ConsumerGroupMetadata, ProducerIdAndEpoch, TransactionProtocol,
 };
+use super::requests::{CoordinatorKey, TopicPartition};
 use super::run::{OperationContext, SharedRunState, back_off};
 use crate::history::{Action, KeyId, Offset, Outcome};
 
@@ -37,6 +38,15 @@ pub(super) struct TransactionalProducer<'r> {
     added_logs: HashSet<KeyId>,
     /// Whether every request in the current transaction has succeeded.
     can_commit: bool,
+    delayed_end: Option<DelayedEnd<'r>>,
+}
+
+/// An attempt to end an earlier transaction, which has yet to reach the broker.
+struct DelayedEnd<'r> {
+    /// The client with the connection that the producer has abandoned.
+    coordinator: Client<'r>,
+    identity: ProducerIdAndEpoch,
+    commits: bool,
 }
 
 impl<'r> TransactionalProducer<'r> {
@@ -62,6 +72,7 @@ impl<'r> TransactionalProducer<'r> {
             sequences: HashMap::new(),
             added_logs: HashSet::new(),
             can_commit: true,
+            delayed_end: None,
         }
     }
 
@@ -138,6 +149,9 @@ impl<'r> TransactionalProducer<'r> {
             });
         }
         *self.sequences.entry(key).or_default() += i32::try_from(values.len()).unwrap_or(0);
+        if self.can_commit {
+            self.deliver_delayed_end(&partition);
+        }
     }
 
     /// Adds a group's offset commit to the transaction. `caller` is the group member.
@@ -198,6 +212,40 @@ impl<'r> TransactionalProducer<'r> {
             self.sequences.clear();
         }
         succeeded && commits
+    }
+
+    /// Replaces the connection to the coordinator with one that has carried no request.
+    pub(super) fn reconnect(&mut self) {
+        self.coordinator.reconnect();
+    }
+
+    /// Like [`end_transaction`](Self::end_transaction), but the first attempt is delayed until the
+    /// next transaction has produced a batch. The producer retries on a new connection meanwhile.
+    pub(super) fn end_transaction_on_retry(&mut self, commits: bool) {
+        let key = CoordinatorKey::Transaction(self.transactional_id.clone());
+        let coordinator =
+            mem::replace(&mut self.coordinator, Client::for_coordinator(self.run, key));
+        let commits = commits && self.can_commit;
+        self.delayed_end = self.producer_id_and_epoch.map(|identity| DelayedEnd {
+            coordinator,
+            identity,
+            commits,
+        });
+        self.end_transaction(commits);
+    }
+
+    /// Sends the delayed requests, if any. They must not affect the current transaction.
+    fn deliver_delayed_end(&mut self, partition: &TopicPartition) {
+        let Some(DelayedEnd { mut coordinator, identity, commits }) = self.delayed_end.take()
+        else {
+            return;
+        };
+        let id = &self.transactional_id;
+        // librdkafka aborts without waiting for the response to `AddPartitionsToTxn`.
+        if self.protocol == TransactionProtocol::V1 && !commits {
+            coordinator.deliver(&requests::add_partition_to_txn(id, identity, partition));
+        }
+        coordinator.deliver(&requests::end_txn(self.protocol, id, identity, commits));
     }
 
     /// Simulates a crash mid-transaction, then restarts under `next_id` or the same transactional

@@ -1,6 +1,6 @@
 //! The transactional write workload. Each transaction produces to several logs, then commits or
-//! aborts. Occasionally the producer crashes, exceeds the transaction timeout, or is fenced by a
-//! successor mid-transaction.
+//! aborts. Occasionally the producer crashes, exceeds the transaction timeout, is fenced by a
+//! successor mid-transaction, or has its `EndTxn` arrive during its next transaction.
 
 use std::thread;
 use std::time::Duration;
@@ -18,7 +18,7 @@ const MAX_MESSAGES_PER_BATCH: usize = 3;
 /// The mean number of transactions per abort.
 const TRANSACTIONS_PER_ABORT: u32 = 4;
 
-/// The mean number of transactions per injected producer fault.
+/// The mean number of transactions per crash, timeout or fencing.
 const TRANSACTIONS_PER_FAULT: u32 = 20;
 
 /// Runs transactions until the workload ends, producing `rate` messages per second on average.
@@ -57,6 +57,12 @@ pub(super) fn run_transactions(
                     successor.end_transaction(true);
                 }
                 producer = successor;
+            }
+            4..24 => {
+                if rng.bool() {
+                    producer.reconnect();
+                }
+                producer.end_transaction_on_retry(commits);
             }
             _ => _ = producer.end_transaction(commits),
         }

@@ -95,8 +95,15 @@ fn checker_detects_every_injected_bug_without_false_positives() {
         let time_limit_ns =
             if bug == Some(Bug::ResurrectRecord) { 3 * TIME_LIMIT } else { TIME_LIMIT };
         let broker = &mut BrokersUnderTest::External(vec![address]);
-        let settings =
-            KafkaRunSettings { time_limit_ns, transactions, share, ..settings(rate, seed) };
+        // The third client uses version 1 of the transaction protocol.
+        let clients = if transactions && bug.is_none() { 3 } else { 2 };
+        let settings = KafkaRunSettings {
+            clients,
+            time_limit_ns,
+            transactions,
+            share,
+            ..settings(rate, seed)
+        };
         match bug {
             Some(_) => run_and_check_with(&settings, broker, &mut HangWatchdog::default()),
             None => run_and_check_with(&settings, broker, &mut ()), // Finishes even on a busy machine.
