@@ -31,7 +31,7 @@ pub(crate) async fn handle(
         let transactional_id = &request.transactional_id;
         let transaction = if bumps_epoch {
             IDENTIFIED_BY_EPOCH
-        } else if history.shares.is_disconnected() {
+        } else if history.disconnected.initialized() {
             transactions::NO_TRANSACTION // The client may be in its next transaction by now.
         } else {
             history.transactions.number_for_end_txn(broker.engine(), transactional_id)

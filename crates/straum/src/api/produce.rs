@@ -207,7 +207,7 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
                 let number = match version {
                     FIRST_VERSION_WITH_EPOCH_BUMP.. => Some(IDENTIFIED_BY_EPOCH),
                     // A client that has hung up may be in its next transaction by now.
-                    _ => history.shares.is_disconnected().then_some(NO_TRANSACTION),
+                    _ => history.disconnected.initialized().then_some(NO_TRANSACTION),
                 };
                 NamedTransaction::new(broker.engine(), &id, number)
             });

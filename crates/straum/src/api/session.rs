@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use kafka_protocol::messages::ApiKey;
 use kafka_protocol::protocol::StrBytes;
+use tokio::sync::SetOnce;
 use tokio::time::Instant;
 
 use crate::api::produce::sequences::UnresolvedBatches;
@@ -33,6 +34,8 @@ pub struct ProducerHistory {
     pub(super) redirector: Redirector,
     pub(crate) mute: Mute,
     pub(crate) shares: ShareConnection,
+    /// Set when no more requests are read. The client may have retried the pending ones elsewhere.
+    pub(crate) disconnected: SetOnce<()>,
 }
 
 impl ProducerHistory {

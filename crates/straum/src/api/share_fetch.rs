@@ -429,7 +429,7 @@ impl<'a> Exchange<'a> {
     async fn serve(&mut self, limits: FetchLimits) -> Result<(), CloseConnection> {
         let deadline = self.received_at + Duration::from_millis(limits.max_wait_ms).min(MAX_WAIT);
         let (call, memory_bytes) = (self.call, self.call.scope.memory.bytes());
-        let (connection, started_at) = (&call.context.producer_history.shares, Instant::now());
+        let (connection, started_at) = (&call.context.producer_history, Instant::now());
         loop {
             let (delayed, has_acquired) = self.attempt(limits).await?;
             if has_acquired {
@@ -706,7 +706,7 @@ impl<'a> Exchange<'a> {
             (Arc::clone(&self.session), Arc::clone(&call.context.producer_history));
         // The turns end in the job, since the jobs of different connections may be reordered.
         let written = call.server.broker.propose_with(move |_| {
-            let is_wanted = !connection.shares.is_disconnected()
+            let is_wanted = !connection.disconnected.initialized()
                 && ids.into_iter().all(|id| session.begin_acquisition(id));
             drop(turns);
             batch.extend(updates.commands().filter(|_| is_wanted));

@@ -147,7 +147,7 @@ pub async fn serve(
             () = queue.sender.closed() => (Ok(()), false),
         };
         drop(queue);
-        session.producer_history.shares.mark_disconnected();
+        session.producer_history.disconnected.set(()).ok();
         let stops_at_once = match &read {
             // TLS has failed, and may hold ten times its usual memory.
             Err(ConnectionError::Io(error)) => error.kind() == io::ErrorKind::InvalidData,

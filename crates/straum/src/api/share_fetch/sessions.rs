@@ -11,7 +11,7 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::protocol::StrBytes;
 use straum_engine::{Command, LockSelector, ShareAction, ShareCommand, WriteBatch, partition_log};
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SetOnce, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use uuid::Uuid;
 
 use crate::api::call::ApiCall;
@@ -99,18 +99,6 @@ pub(crate) struct ShareConnection {
     registry: OnceLock<Arc<ShareSessions>>,
     /// Weak, so that a closed session is freed at once.
     opened: Mutex<Vec<Weak<ShareSession>>>,
-    pub(super) disconnected: SetOnce<()>,
-}
-
-impl ShareConnection {
-    /// Records that the client has closed the connection. Its pending requests then acquire nothing.
-    pub(crate) fn mark_disconnected(&self) {
-        self.disconnected.set(()).ok();
-    }
-
-    pub(in crate::api) fn is_disconnected(&self) -> bool {
-        self.disconnected.initialized()
-    }
 }
 
 impl Drop for ShareConnection {
