@@ -332,7 +332,7 @@ async fn start_request(
             client_id,
             client: Arc::clone(&session.client),
             permissions: api.map_or(&RequiredPermissions::NONE, |api| &api.permissions),
-            has_credential: session.used_scram_credential(),
+            user_id: session.scram_user_id(),
             producer_history: Arc::clone(&session.producer_history),
             scope: Arc::clone(scope),
         },

@@ -115,9 +115,14 @@ fn plan_changes<'a>(
     for (name, change) in user_names(request).filter_map(|name| changes.remove_entry(name)) {
         let result = change.map(|(scram, credential)| {
             let register = credentials::register_name(scram, name);
-            batch.require_version(&register, users.credential_version(scram, name));
+            // The user's id comes from either credential.
+            for scram in ScramMechanism::ALL {
+                let register = credentials::register_name(scram, name);
+                batch.require_version(&register, users.credential_version(scram, name));
+            }
             match credential {
-                Some(credential) => {
+                Some(mut credential) => {
+                    credential.user_id = users.user_id(name).unwrap_or_else(|| fastrand::u64(1..));
                     batch.push(&registers::set_register(&register, &credential.encode()));
                 }
                 None => batch.push(&registers::delete_register(&register)),

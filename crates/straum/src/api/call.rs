@@ -48,8 +48,8 @@ pub struct RequestContext {
     pub client_id: StrBytes,
     /// The client's principal, host and listener.
     pub client: Arc<Client>,
-    /// Whether the client authenticated with a SCRAM credential, which may since have been deleted.
-    pub has_credential: bool,
+    /// The id of the SCRAM user that the client authenticated as, who may since have been deleted.
+    pub user_id: Option<u64>,
     /// The permissions that this API requires.
     pub permissions: &'static RequiredPermissions,
     /// The producer history of the connection.
@@ -313,8 +313,8 @@ impl ApiCall {
         image: Arc<MetadataImage>,
     ) -> Result<Arc<MetadataImage>, CloseConnection> {
         let principal = &*self.context.client.principal;
-        let exists = |name| image.users().contains(name);
-        if self.context.has_credential && !principal.strip_prefix("User:").is_some_and(exists) {
+        let current_id = || image.users().user_id(principal.strip_prefix("User:")?);
+        if self.context.user_id.is_some_and(|id| current_id() != Some(id)) {
             return Err(CloseConnection(format!("principal {principal} was deleted")));
         }
         Ok(image)

@@ -116,10 +116,10 @@ impl Session {
         }
     }
 
-    /// Returns whether the client authenticated against a stored SCRAM credential, using SCRAM or
-    /// PLAIN. Re-authentication cannot change this, since it keeps the user and the mechanism.
-    pub fn used_scram_credential(&self) -> bool {
-        self.sasl.as_ref().is_some_and(|sasl| sasl.used_scram_credential())
+    /// Returns the user's id if the client authenticated against a stored SCRAM credential, using
+    /// SCRAM or PLAIN.
+    pub fn scram_user_id(&self) -> Option<u64> {
+        self.sasl.as_ref()?.scram_user_id()
     }
 
     /// Returns whether the next frame is a raw SASL token, without a request header.

@@ -101,7 +101,7 @@ enum SaslState {
     /// No authentication is in progress.
     Idle,
     MechanismSelected(Mechanism),
-    AwaitingScramProof(ScramExchange, AuthenticatedUser),
+    AwaitingScramProof(Box<ScramExchange>, AuthenticatedUser),
     /// An OAUTHBEARER token was rejected, with the reason. The client gets the failure after its
     /// next message.
     TokenRejected(TokenError),
@@ -117,6 +117,8 @@ pub struct AuthenticatedUser {
     expires_at: Option<Instant>,
     /// The mechanism and version of the stored credential that is used, if any.
     credential: Option<(ScramMechanism, RegisterVersion)>,
+    /// That credential's [`ScramCredential::user_id`].
+    id: Option<u64>,
 }
 
 impl AuthenticatedUser {
@@ -129,15 +131,12 @@ impl AuthenticatedUser {
         is_current.then_some(()).ok_or_else(|| AuthenticationError::invalid_credentials(&self.name))
     }
 
-    fn used_scram_credential(&self) -> bool {
-        self.mechanism != Mechanism::OauthBearer
-    }
-
     /// Resolves when the user's last SCRAM credential is deleted. Never resolves for an OAUTHBEARER
     /// user.
     pub async fn wait_until_deleted(self, auth: &Authenticator) {
-        let deleted = auth.broker.wait_for_image(|image| !image.users().contains(&self.name));
-        if !self.used_scram_credential() || deleted.await.is_err() {
+        let deleted =
+            auth.broker.wait_for_image(|image| image.users().user_id(&self.name) != self.id);
+        if self.id.is_none() || deleted.await.is_err() {
             pending::<()>().await;
         }
     }
@@ -165,7 +164,11 @@ async fn find_credential(
     let credential = stored.cloned().unwrap_or_else(|| users.fake_credential(scram, name));
     let version = users.credential_version(credential.mechanism, name);
     let (name, source) = (name.to_owned(), Some((credential.mechanism, version)));
-    Ok((AuthenticatedUser { name, mechanism, expires_at: None, credential: source }, credential))
+    let id = Some(credential.user_id);
+    Ok((
+        AuthenticatedUser { name, mechanism, expires_at: None, credential: source, id },
+        credential,
+    ))
 }
 
 /// The SASL state of a connection.
@@ -197,8 +200,8 @@ impl SaslSession {
         self.user.is_some()
     }
 
-    pub(crate) fn used_scram_credential(&self) -> bool {
-        self.user.as_ref().is_some_and(AuthenticatedUser::used_scram_credential)
+    pub(crate) fn scram_user_id(&self) -> Option<u64> {
+        self.user.as_ref()?.id
     }
 
     pub(crate) fn username(&self) -> Option<&str> {
@@ -310,7 +313,7 @@ impl SaslSession {
             find_credential(Mechanism::Scram(scram), &first.user, auth).await?;
         let (exchange, server_first) =
             first.start_exchange(credential).ok_or(AuthenticationError::NoRandomness)?;
-        self.state = SaslState::AwaitingScramProof(exchange, user);
+        self.state = SaslState::AwaitingScramProof(Box::new(exchange), user);
         Ok(SaslOutcome::Continue(server_first.into_bytes()))
     }
 
@@ -343,7 +346,7 @@ impl SaslSession {
                 let expires_at = Some(Instant::now() + lifetime);
                 let mechanism = Mechanism::OauthBearer;
                 self.complete(
-                    AuthenticatedUser { name, mechanism, expires_at, credential: None },
+                    AuthenticatedUser { name, mechanism, expires_at, credential: None, id: None },
                     Vec::new(),
                 )
             }

@@ -118,6 +118,9 @@ pub struct ScramCredential {
     stored_key: Secret,
     /// SCRAM's `ServerKey`, with which the broker proves that it knows the credential.
     server_key: Secret,
+    /// Tells the user from a deleted one of the same name. All of a user's credentials have the
+    /// same, and it survives a change of password. It is 0 for an imported user.
+    pub user_id: u64,
 }
 
 /// The stored form of a credential: JSON with Base64 values. Fields may be added, but an existing
@@ -128,6 +131,8 @@ struct StoredCredential {
     iterations: u32,
     stored_key: String,
     server_key: String,
+    #[serde(default)]
+    user_id: u64,
 }
 
 /// Returns the name of a credential's register.
@@ -193,6 +198,11 @@ impl ScramUsers {
         self.credentials.iter().any(|credentials| credentials.contains_key(user))
     }
 
+    /// Returns the [id](ScramCredential::user_id) of a user that has any credential.
+    pub fn user_id(&self, user: &str) -> Option<u64> {
+        self.credentials.iter().find_map(|credentials| Some(credentials.get(user)?.1.user_id))
+    }
+
     /// Returns the user names, once for each credential.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.credentials.iter().flat_map(|credentials| credentials.keys().map(|name| &**name))
@@ -211,11 +221,11 @@ impl ScramUsers {
             iterations: real.map_or(MIN_ITERATIONS.unsigned_abs(), |(_, real)| real.iterations),
             stored_key: bytes("stored").as_ref().into(),
             server_key: bytes("server").as_ref().into(),
+            user_id: 0,
         }
     }
 }
 
-/// Derives SCRAM's `SaltedPassword` with PBKDF2.
 /// Returns a new salt, or `None` if the system's random number generator fails.
 pub fn random_salt() -> Option<Vec<u8>> {
     secure_random().map(encode_salt)
@@ -254,6 +264,7 @@ impl ScramCredential {
             iterations,
             stored_key: digest::digest(algorithm, client_key.as_ref()).as_ref().into(),
             server_key: mechanism.sign(salted_password, b"Server Key").as_ref().into(),
+            user_id: 0,
         }
     }
 
@@ -293,6 +304,7 @@ impl ScramCredential {
             iterations: stored.iterations,
             stored_key: bytes(&stored.stored_key)?.as_slice().into(),
             server_key: bytes(&stored.server_key)?.as_slice().into(),
+            user_id: stored.user_id,
         })
     }
 
@@ -303,6 +315,7 @@ impl ScramCredential {
             iterations: self.iterations,
             stored_key: STANDARD.encode(&*self.stored_key),
             server_key: STANDARD.encode(&*self.server_key),
+            user_id: self.user_id,
         };
         to_json(&stored).into_bytes()
     }

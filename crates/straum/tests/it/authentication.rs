@@ -24,7 +24,7 @@ use kafka_protocol::messages::{
 use straum::api::server::ServerState;
 use straum::broker::WriteError;
 use straum::metadata::credentials::{self, ScramCredential, ScramMechanism};
-use straum::metadata::registers::{USERS_IMPORTED, set_register};
+use straum::metadata::registers::{USERS_IMPORTED, delete_register, set_register};
 use straum_engine::WriteBatch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -467,6 +467,27 @@ async fn queued_requests_of_deleted_user_are_dropped() {
     assert!(client.receive().await.is_none());
     let topics = server.broker.read(|broker| broker.image().topics_from("").count());
     assert_eq!(topics.await.unwrap(), 0);
+}
+
+/// The connection's task sees both changes at once, as on a broker that lags.
+#[tokio::test]
+async fn recreating_a_user_closes_its_connections_but_changing_its_password_does_not() {
+    let server = server_with_alice().await;
+    let (mut admin, mut client) = (Client::new(&server), Client::unauthenticated(&server));
+    ALICE.authenticate(&mut client).await;
+    let change = alter_credentials_request(&[], &[("alice", 1, 4_096), ("bob", 1, 4_096)]);
+    assert_eq!(alter_error_codes(&mut admin, &change).await, [0, 0]);
+    client.call(&ApiVersionsRequest::default(), 0).await;
+
+    let mut batch = WriteBatch::default();
+    let register = |mechanism| credentials::register_name(mechanism, "alice");
+    batch.push(&delete_register(&register(ScramMechanism::Sha512)));
+    let new = server.broker.image().users().credential(ScramMechanism::Sha256, "bob").cloned();
+    batch.push(&set_register(&register(ScramMechanism::Sha256), &new.unwrap().encode()));
+    server.broker.propose(batch).await.unwrap();
+
+    client.send_ignoring_errors(&encode_frame(&ApiVersionsRequest::default(), 0, 1)).await;
+    assert!(client.receive().await.is_none());
 }
 
 #[tokio::test]
