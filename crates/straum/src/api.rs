@@ -284,6 +284,7 @@ pub async fn dispatch(
         api_key,
         client,
         clock,
+        waiting_since: session.busy_since,
         memory,
         is_large: false.into(),
         missing_permissions: MissingPermissions::default(),

@@ -34,6 +34,7 @@ use uuid::Uuid;
 use crate::broker::admission::Admission;
 use crate::broker::cluster_loop::ClusterState;
 use crate::broker::delayed_fetches::DelayedFetches;
+use crate::broker::jobs::RequestScope;
 use crate::cluster::handshake;
 use crate::cluster::history::JournalError;
 use crate::cluster::journal::SharedJournal;
@@ -53,6 +54,9 @@ use crate::metadata::registers::{
 };
 use crate::metadata::shards::{Shard, ShardOwner};
 use crate::metadata::topics::Topic;
+
+/// How long it may take after a pause until every connection has been read, in milliseconds.
+const SOCKET_DRAIN_MS: u64 = 1_000;
 
 /// The reason a proposed write batch failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -218,6 +222,8 @@ pub struct Broker {
     wall_clock_ms: u64,
     /// When the broker last started or resumed serving clients, by the clock of `now.time_ms`.
     serving_since_ms: Option<u64>,
+    /// When a cluster's broker last resumed after a long pause, by the same clock.
+    resumed_at_ms: Option<u64>,
 }
 
 /// Returns a random cluster id in Kafka's form: a UUID in URL-safe base64. As in Kafka, it never
@@ -320,6 +326,7 @@ impl Broker {
             proposed_cluster_id: new_cluster_id(),
             now,
             wall_clock_ms: now.time_ms,
+            resumed_at_ms: None,
         })
     }
 }
@@ -377,6 +384,18 @@ impl Broker {
     /// nothing.
     pub fn now(&self) -> Now {
         self.now
+    }
+
+    /// Returns since when a request may have been waiting, by the clock of [`now`](Self::now).
+    pub fn waiting_since_ms(&self, request: &RequestScope) -> u64 {
+        let waited_ms = request.waiting_since.elapsed().as_millis();
+        self.now.time_ms.saturating_sub(u64::try_from(waited_ms).unwrap_or(u64::MAX))
+    }
+
+    /// Returns whether a request may have been in a socket during a long pause. Its client has then
+    /// probably retried it at another broker, and it would undo what that client did next.
+    pub fn may_predate_pause(&self, request: &RequestScope) -> bool {
+        self.resumed_at_ms.is_some_and(|ms| self.waiting_since_ms(request) < ms + SOCKET_DRAIN_MS)
     }
 
     /// Returns the wall-clock time, in milliseconds since the Unix epoch. It may jump in either

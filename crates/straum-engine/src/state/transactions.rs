@@ -300,7 +300,7 @@ impl State {
     /// or `None` if it may be.
     ///
     /// `sequence_outcome` is the result of the sequence number check. A duplicate is reported as
-    /// such even if its transaction has ended, unless it claims to be in the next one. librdkafka
+    /// such even if its transaction has ended, unless it may claim to be in the next one: librdkafka
     /// can reuse the sequence numbers of aborted records for new ones.
     pub(super) fn check_transactional_append(
         &self,
@@ -330,11 +330,7 @@ impl State {
             {
                 Some(Outcome::NotInTransaction)
             }
-            Some(Outcome::StaleTransaction(_)) | None
-                if matches!(sequence_outcome, Some(Outcome::Duplicate(_))) =>
-            {
-                sequence_outcome
-            }
+            None if matches!(sequence_outcome, Some(Outcome::Duplicate(_))) => sequence_outcome,
             None => is_log_missing.then_some(Outcome::NotInTransaction),
             rejection => rejection,
         }

@@ -1,14 +1,13 @@
 //! `EndTxn`: commits or aborts a transaction. From version 5, it also bumps the producer epoch
 //! (KIP-890).
 
-use std::sync::Arc;
-
 use kafka_protocol::messages::{EndTxnRequest, EndTxnResponse};
 use straum_engine::{Outcome, TransactionalProducer, WriteBatch};
 
 use super::call::{ApiCall, CloseConnection};
 use super::transactional::{
-    IDENTIFIED_BY_EPOCH, producer_from_wire, producer_to_wire, propose_transaction_write,
+    IDENTIFIED_BY_EPOCH, may_be_abandoned, producer_from_wire, producer_to_wire,
+    propose_transaction_write,
 };
 use crate::transactions;
 
@@ -26,15 +25,18 @@ pub(crate) async fn handle(
         return Ok(response.with_error_code(error.code()));
     }
     let bumps_epoch = call.context.version >= FIRST_VERSION_WITH_EPOCH_BUMP;
-    let history = Arc::clone(&call.context.producer_history);
+    let context = call.context.clone();
     let ended = propose_transaction_write(&call, call.context.version >= 2, move |broker| {
         let transactional_id = &request.transactional_id;
         let transaction = if bumps_epoch {
             IDENTIFIED_BY_EPOCH
-        } else if history.disconnected.initialized() {
-            transactions::NO_TRANSACTION // The client may be in its next transaction by now.
+        } else if may_be_abandoned(&context, broker, transactional_id) {
+            transactions::NO_TRANSACTION
         } else {
-            history.transactions.number_for_end_txn(broker.engine(), transactional_id)
+            context
+                .producer_history
+                .transactions
+                .number_for_end_txn(broker.engine(), transactional_id)
         };
         let producer = producer_from_wire(request.producer_id, request.producer_epoch);
         let issuer = TransactionalProducer { transactional_id, producer, transaction };

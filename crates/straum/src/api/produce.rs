@@ -31,7 +31,7 @@ use super::call::{
 use super::decompression::run_decompression;
 use super::error_codes::ResponseBody;
 use super::server::ServerState;
-use super::transactional::IDENTIFIED_BY_EPOCH;
+use super::transactional::{IDENTIFIED_BY_EPOCH, may_be_abandoned};
 use super::{saturating_i64, throttle, to_wire_string};
 use crate::auth::authorizer::Authorizer;
 use crate::broker::jobs::RequestScope;
@@ -201,13 +201,12 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
     redirect_idempotent_batches(call, &authorizer, &mut topics);
     let sender = call.context.client.sender(&call.context.client_id);
     let propose = |mut topics: Vec<TopicAppends>, is_diskless, backlog: Option<_>| {
-        let transactional_id = transactional_id.clone().map(|id| (id, Arc::clone(&history)));
+        let transactional_id = transactional_id.clone().map(|id| (id, call.context.clone()));
         call.server.broker.propose_with(move |broker| {
-            let transaction = transactional_id.map(|(id, history)| {
+            let transaction = transactional_id.map(|(id, context)| {
                 let number = match version {
                     FIRST_VERSION_WITH_EPOCH_BUMP.. => Some(IDENTIFIED_BY_EPOCH),
-                    // A client that has hung up may be in its next transaction by now.
-                    _ => history.disconnected.initialized().then_some(NO_TRANSACTION),
+                    _ => may_be_abandoned(&context, broker, &id).then_some(NO_TRANSACTION),
                 };
                 NamedTransaction::new(broker.engine(), &id, number)
             });

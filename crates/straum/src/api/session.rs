@@ -53,6 +53,9 @@ pub struct Session {
     pub producer_history: Arc<ProducerHistory>,
     /// The time that the broker's thread has given to the connection.
     pub clock: Arc<ConnectionClock>,
+    /// When the connection last had no more to read, and then received a request. The requests since
+    /// then may all have been waiting for that long.
+    pub busy_since: Instant,
     /// The inter-broker connection state, if the client is another broker.
     pub peer: Option<PeerSession>,
     /// The SASL state; `None` if the listener does not use SASL.
@@ -75,6 +78,7 @@ impl Session {
             client: Arc::new(client),
             producer_history: Arc::default(),
             clock: Arc::default(),
+            busy_since: Instant::now(),
             peer: None,
             sasl: None,
             must_be_broker: false,

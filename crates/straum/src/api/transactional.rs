@@ -4,8 +4,28 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::ProducerId;
 use straum_engine::{Outcome, ProducerEpoch, TransactionState, WriteBatch};
 
-use super::call::{ApiCall, CloseConnection};
+use super::call::{ApiCall, CloseConnection, RequestContext};
 use crate::broker::{Broker, WriteError};
+
+/// No client gives up on a request sooner than this, in milliseconds.
+const MIN_CLIENT_TIMEOUT_MS: u64 = 1_000;
+
+/// Returns whether a request of protocol version 1 may belong to a transaction that its client has
+/// since ended on another connection. Such a request must be retried, which only a client that
+/// still waits for it does.
+pub(super) fn may_be_abandoned(
+    context: &RequestContext,
+    broker: &Broker,
+    transactional_id: &str,
+) -> bool {
+    let arrived_ms = broker.waiting_since_ms(&context.scope);
+    let previous_end_ms = broker.engine().transaction(transactional_id).map(|it| it.updated_at_ms);
+    // Another broker's clock may have dated that end, so a request that has not waited is exempt.
+    let has_waited = arrived_ms + MIN_CLIENT_TIMEOUT_MS <= broker.now().time_ms;
+    has_waited && previous_end_ms.is_some_and(|end_ms| arrived_ms < end_ms)
+        || broker.may_predate_pause(&context.scope)
+        || context.producer_history.disconnected.initialized()
+}
 
 /// Proposes a transaction's commands. Returns the outcome of the last one, or the error for the
 /// client. Older request versions do not support `PRODUCER_FENCED`.

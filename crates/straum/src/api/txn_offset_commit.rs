@@ -13,7 +13,7 @@ use straum_engine::{Outcome, TransactionalProducer};
 
 use super::call::{CoordinatorRequest, RequestContext, ResponseAfterWrite};
 use super::offset_commit::partition_results;
-use super::transactional::{IDENTIFIED_BY_EPOCH, producer_from_wire};
+use super::transactional::{IDENTIFIED_BY_EPOCH, may_be_abandoned, producer_from_wire};
 use super::{size_limited_write_batch, to_error_code, validate_group_id};
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::OffsetCommitter;
@@ -37,17 +37,18 @@ pub(crate) fn handle(
     authorizer
         .validate_transactional_id(transactional_id)
         .and_then(|()| authorizer.authorize_group(id))?;
+    let (version, broker) = (context.version, coordinator.broker());
+    let transaction = match version {
+        FIRST_VERSION_WITH_EPOCH_BUMP.. => IDENTIFIED_BY_EPOCH,
+        _ if may_be_abandoned(context, broker, transactional_id) => transactions::NO_TRANSACTION,
+        _ => transactions::current_transaction_number(broker.engine(), transactional_id),
+    };
     let mut group = coordinator.group(id)?;
     let is_share_group = group.is_share_group(id);
     let committer = OffsetCommitter {
         member_id: &request.member_id,
         instance_id: request.group_instance_id.as_ref(),
         generation: request.generation_id,
-    };
-    let version = context.version;
-    let transaction = match version {
-        FIRST_VERSION_WITH_EPOCH_BUMP.. => IDENTIFIED_BY_EPOCH,
-        _ => transactions::current_transaction_number(group.engine, transactional_id),
     };
     let producer = producer_from_wire(request.producer_id, request.producer_epoch);
     let producer = TransactionalProducer { transactional_id, producer, transaction };

@@ -195,6 +195,7 @@ impl ClusterLoop {
         self.cluster().membership.record_pause(pause_ms);
         if pause_ms >= MAX_PAUSE_MS {
             self.cluster().membership.reset_timeouts(now);
+            self.broker.resumed_at_ms = Some(self.broker.now.time_ms + pause_ms);
         }
         // After a pause, a stale broker must stop coordinating before any session expires.
         self.detect_outage(now);

@@ -261,8 +261,14 @@ impl BrokerHandle {
         let request = RequestScope::current(); // Its memory covers the write until that completes.
         self.enqueue(|broker, sender| {
             let (batch, value) = build(broker);
+            let is_late = request.as_ref().is_some_and(|request| broker.may_predate_pause(request));
             let callback = Box::new(move |result| _ = (sender.send((value, result)), request));
-            broker.propose(&batch, ProposalRecipient::Task(callback));
+            let proposer = ProposalRecipient::Task(callback);
+            if is_late && !batch.is_empty() {
+                broker.complete_proposal(proposer, Err(WriteError::Unavailable));
+            } else {
+                broker.propose(&batch, proposer);
+            }
         })
     }
 

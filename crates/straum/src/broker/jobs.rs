@@ -43,6 +43,8 @@ pub struct RequestScope {
     pub client: Arc<Client>,
     /// The time that the broker's thread has given to the connection.
     pub clock: Arc<ConnectionClock>,
+    /// The earliest time at which the request can have arrived, unless the process was paused.
+    pub waiting_since: Instant,
     /// The memory for everything that the request reads, builds or writes.
     pub memory: Reservation,
     /// Whether the request or its response has so many elements that it would delay the other
@@ -270,6 +272,7 @@ mod tests {
             api_key: 0,
             client,
             clock: Arc::default(),
+            waiting_since: Instant::now(),
             memory,
             is_large: false.into(),
         })

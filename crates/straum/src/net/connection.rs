@@ -18,6 +18,7 @@ use futures_util::task::AtomicWaker;
 use kafka_protocol::messages::ApiKey;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::sync::{mpsc, oneshot};
+use tokio::task::coop::has_budget_remaining;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use zeroize::Zeroize;
 
@@ -131,6 +132,7 @@ pub async fn serve(
         let mut reader = RequestReader {
             input,
             buffer: BytesMut::new(),
+            was_idle: true,
             account,
             history: account.empty_reservation(),
         };
@@ -257,6 +259,8 @@ struct RequestReader<'a, R> {
     input: R,
     /// The bytes that were read beyond the last request.
     buffer: BytesMut,
+    /// Whether the client has had nothing more to send since the last request began.
+    was_idle: bool,
     account: &'a Arc<Account>,
     /// The memory of the connection's producer history.
     history: Reservation,
@@ -366,10 +370,13 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
     async fn read_authenticated_frame(
         &mut self,
         server: &ServerState,
-        session: &Session,
+        session: &mut Session,
     ) -> Result<Option<(Bytes, Reservation)>, ConnectionError> {
         if !self.buffer_at_least(4, server).await? {
             return Ok(None);
+        }
+        if mem::take(&mut self.was_idle) {
+            session.busy_since = Instant::now();
         }
         // Checked after the first bytes arrive: a response can mute a connection that is idle.
         let mute = &session.producer_history.mute;
@@ -420,7 +427,11 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
                 let is_scarce = server.limits.memory.has_waiters();
                 let size = if is_scarce { SCARCE_FIRST_READ_BYTES } else { FIRST_READ_BYTES };
                 let mut read = ReadBuf::uninit(&mut stack[..size]);
-                ready!(Pin::new(&mut self.input).poll_read(task, &mut read))?;
+                let polled = Pin::new(&mut self.input).poll_read(task, &mut read);
+                // A task that has used up its budget is pending although there is more to read.
+                self.was_idle |=
+                    polled.is_pending() && self.buffer.is_empty() && has_budget_remaining();
+                ready!(polled)?;
                 self.buffer.extend_from_slice(read.filled());
                 Poll::Ready(io::Result::Ok(read.filled().len()))
             });

@@ -132,6 +132,17 @@ impl TxnProducer {
         response.error_code
     }
 
+    fn offset_commit_request(&self, offset: i64) -> TxnOffsetCommitRequest {
+        let partition = TxnOffsetCommitRequestPartition::default().with_committed_offset(offset);
+        let topic = TxnOffsetCommitRequestTopic::default().with_name(topic_name("t"));
+        TxnOffsetCommitRequest::default()
+            .with_transactional_id(self.transactional_id())
+            .with_group_id(group_id("g"))
+            .with_producer_id(ProducerId(self.id_and_epoch.0))
+            .with_producer_epoch(self.id_and_epoch.1)
+            .with_topics(vec![topic.with_partitions(vec![partition])])
+    }
+
     /// Adds an offset commit for topic `t` and group `g` to the transaction.
     pub(crate) async fn stage_offset(
         &self,
@@ -161,16 +172,8 @@ impl TxnProducer {
                 return error_code;
             }
         }
-        let partition = TxnOffsetCommitRequestPartition::default().with_committed_offset(offset);
-        let topic = TxnOffsetCommitRequestTopic::default().with_name(topic_name("t"));
-        let request = TxnOffsetCommitRequest::default()
-            .with_transactional_id(self.transactional_id())
-            .with_group_id(group_id("g"))
-            .with_producer_id(ProducerId(self.id_and_epoch.0))
-            .with_producer_epoch(self.id_and_epoch.1)
-            .with_generation_id(epoch)
-            .with_member_id(str_bytes(member))
-            .with_topics(vec![topic.with_partitions(vec![partition])]);
+        let request = self.offset_commit_request(offset);
+        let request = request.with_generation_id(epoch).with_member_id(str_bytes(member));
         let response = client.call(&request, if self.version == 1 { 4 } else { 5 }).await;
         response.topics[0].partitions[0].error_code
     }
@@ -463,6 +466,34 @@ async fn record_of_a_client_that_has_hung_up_joins_no_transaction() {
     resume.send(()).unwrap();
     assert!(paused.await.unwrap());
     assert_eq!(end_offsets(&mut new, "t").await, (0, 0));
+}
+
+/// The first request waits for memory, and the second behind it. A quota has the same effect.
+#[tokio::test]
+async fn requests_that_have_waited_since_an_earlier_transaction_do_not_join_the_next() {
+    let server = in_memory_server();
+    let (mut old, mut new) = (Client::new(&server), Client::new(&server));
+    new.create_topic("t", 1, &[]).await;
+    let mut producer = TxnProducer::new(&mut new, "a", 1).await;
+    assert_eq!(producer.add_partition(&mut new, "t").await, 0);
+    let hog = server.limits.memory.open_account("hog".into(), 1).empty_reservation();
+    hog.resize(server.limits.memory.capacity_bytes() - 500_000);
+    let record = format!("late:{}", "x".repeat(500_000));
+    old.send(&encode_frame(&producer.produce_request("t", &record), 10, 1)).await;
+    old.send(&encode_frame(&producer.offset_commit_request(100), 4, 2)).await;
+    tokio::time::sleep(Duration::from_millis(1_200)).await;
+    assert_eq!(producer.end_txn(&mut new, false).await, 0);
+    assert_eq!(producer.add_partition(&mut new, "t").await, 0);
+    assert_eq!(producer.stage_offset(&mut new, 10, -1).await, 0);
+
+    drop(hog);
+    assert!(old.receive().await.is_some() && old.receive().await.is_some());
+
+    producer.send(&mut old, "t", "live").await;
+    assert_eq!(producer.end_txn(&mut new, true).await, 0);
+    assert_eq!(read_committed(&mut new, "t").await, ["live"]);
+    let response = new.call(&offset_fetch_request(), 7).await;
+    assert_eq!(response.topics[0].partitions[0].committed_offset, 10);
 }
 
 #[tokio::test]

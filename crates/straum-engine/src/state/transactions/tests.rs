@@ -210,11 +210,16 @@ fn append_after_transaction_end_is_rejected() {
     assert_eq!(append_as_producer(&mut state, 0, 0, Some(1)), Outcome::Appended(0));
     assert_eq!(end_transaction(&mut state, 0, true, false), producer_assigned_outcome(PRODUCER, 0));
     assert_eq!(
-        append_as_producer(&mut state, 0, 0, Some(1)),
+        append_as_producer(&mut state, 0, 0, Some(2)),
         Outcome::Duplicate(0),
         "the original append preceded the end"
     );
-    assert_eq!(append_as_producer(&mut state, 0, 1, Some(1)), Outcome::StaleTransaction(2));
+    for sequence in [0, 1] {
+        assert_eq!(
+            append_as_producer(&mut state, 0, sequence, Some(1)),
+            Outcome::StaleTransaction(2)
+        );
+    }
     assert_eq!(append_as_producer(&mut state, 0, 1, Some(2)), Outcome::NotInTransaction);
     assert_eq!(append_as_producer(&mut state, 0, 1, None), Outcome::NotInTransaction);
     assert_eq!(state.logs.unstable.first_open(0), None);

@@ -305,7 +305,8 @@ fn broker_behind_the_trimmed_prefix_cannot_append_and_restarts() {
         // The first shard's owner trims, and must stay up.
         let port = if scenario.simulation.coordinators(1)[0] == 2 { 3 } else { 2 };
         scenario.simulation.read_broker_state(port, |_| ());
-        scenario.simulation.pause(port, Duration::from_secs(8));
+        // After a longer pause, the broker would reject the write without trying to append it.
+        scenario.simulation.pause(port, Duration::from_millis(2_800));
         scenario.load.use_broker(&mut scenario.simulation, port);
         (0..10).for_each(|_| assert_eq!(scenario.produce_mebibyte(), 0));
         scenario.simulation.advance(Duration::from_secs(8));

@@ -19,7 +19,9 @@ use straum_engine::WriteBatch;
 
 use super::member::{PARTITIONS, RebalanceProtocol};
 use super::{GROUPS, Simulation, numbered_topic_request};
-use crate::common::{group_id, offset_commit_request, str_bytes};
+use crate::common::{
+    NON_IDEMPOTENT, batch, group_id, offset_commit_request, produce_request, str_bytes,
+};
 
 const fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
@@ -113,6 +115,20 @@ fn resumed_broker_rejects_commits_and_does_not_steal_shards() {
         assert!(after == before || before == 3);
     }
     assert_eq!(simulation.generations(), generations);
+}
+
+/// Its client has retried it elsewhere, and a later record with the same key would be overwritten.
+#[test]
+fn resumed_broker_does_not_append_a_record_that_waited_for_it() {
+    let mut simulation = cluster_with_groups(2, 0);
+    let produce = |simulation: &mut Simulation| {
+        let request = produce_request("t", vec![(0, batch(NON_IDEMPOTENT, &[(1, None, "v")]))]);
+        simulation.call(2, request, 9).unwrap().responses[0].partition_responses[0].base_offset
+    };
+    simulation.pause(2, seconds(10));
+    assert_eq!(produce(&mut simulation), -1);
+    simulation.advance(seconds(2));
+    assert_eq!(produce(&mut simulation), 0);
 }
 
 #[test]
