@@ -50,6 +50,9 @@ pub struct RecordFormat {
     pub transaction_role: fn(&[u8]) -> Option<(u64, TransactionRole)>,
     /// The metadata of a topic that is recreated because only its definition was lost.
     pub topic_metadata: Vec<u8>,
+    /// Returns whether a register belongs to a client's session. Such registers depend on each
+    /// other, so a repair deletes all of them if it may have lost a change to any.
+    pub is_session_register: fn(&str) -> bool,
 }
 
 /// The role of a payload in a transaction.

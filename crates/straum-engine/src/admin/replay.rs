@@ -126,8 +126,12 @@ pub(super) struct Replay<'a> {
     pub(super) is_degraded: bool,
     /// Whether the remaining entries belong to another history.
     is_forked: bool,
-    /// Whether a command of the last entry was rejected.
+    /// Whether a command of the last entry was rejected, other than as a duplicate.
     has_rejection: bool,
+    /// The logs in which an append of the last entry was so rejected, by name checksum.
+    rejected_logs: BTreeSet<u32>,
+    /// Likewise, those with an append whose sequence number could not be checked.
+    unchecked_logs: BTreeSet<u32>,
     /// The register versions that lost entries assigned.
     lost_versions: Vec<Range<RegisterVersion>>,
     /// The latest register version before the last lost entry.
@@ -162,6 +166,8 @@ impl<'a> Replay<'a> {
             is_degraded: false,
             is_forked: false,
             has_rejection: false,
+            rejected_logs: BTreeSet::new(),
+            unchecked_logs: BTreeSet::new(),
             lost_versions: Vec::new(),
             stale_version: 0,
             interrupted: BTreeMap::new(),
@@ -326,6 +332,10 @@ impl<'a> Replay<'a> {
                     self.reserve_offsets(log, before);
                 }
                 self.confirm_truncation(log, before);
+                // A lost entry may have deleted the aborted payloads that the index now forgets.
+                let indexed = log.strip_suffix(ABORTED_INDEX_SUFFIX).filter(|_| self.is_degraded);
+                let indexed = indexed.and_then(|name| self.state.logs.get(name));
+                self.findings.undecided_logs.extend(indexed.map(|log| log.id));
             }
             Command::Share(share) if self.is_degraded => return self.apply_share_command(share),
             Command::Compact { log, prefix, end, .. } if self.is_degraded => {
@@ -350,10 +360,14 @@ impl<'a> Replay<'a> {
         let outcome = self.state.apply(command, PayloadLocation::Memory);
         self.doubtful_ends
             .extend(doubtful_end.filter(|_| matches!(outcome, Outcome::ProducerAssigned(_))));
-        self.has_rejection |= match command {
+        let is_rejected = match command {
             Command::EndTransaction(_) => !matches!(outcome, Outcome::ProducerAssigned(_)),
-            _ => append.is_some() && !matches!(outcome, Outcome::Appended(_)),
+            _ => {
+                append.is_some() && !matches!(outcome, Outcome::Appended(_) | Outcome::Duplicate(_))
+            }
         };
+        self.has_rejection |= is_rejected;
+        self.rejected_logs.extend(append.filter(|_| is_rejected).map(|it| log_name_crc(it.log)));
     }
 
     /// Describes the end of a transaction, if it has been open since before a lost entry.
@@ -439,9 +453,14 @@ impl<'a> Replay<'a> {
             self.fill(append.log, end);
         }
         if let (Some(producer), Some(log)) = (append.producer, self.state.logs.get(append.log))
-            && producer.first_sequence > 0
             && self.state.producers.get(&(log.id, producer.id)).is_none()
         {
+            if self.findings.holes.contains_key(&log.id) {
+                self.unchecked_logs.insert(log_name_crc(append.log));
+            }
+            if producer.first_sequence == 0 {
+                return;
+            }
             let first_sequence = (producer.first_sequence - 1) % SEQUENCE_MODULUS;
             let mut previous = ProducerState::default();
             let sequence = ProducerSequence { first_sequence, ..producer };
@@ -494,8 +513,12 @@ impl<'a> Replay<'a> {
         let mut discarded = BTreeMap::new();
         for slot in self.state.logs.last_appended().collect::<BTreeSet<_>>() {
             let Some((name, log)) = self.state.logs.get_by_slot(slot) else { continue };
+            let crc = log_name_crc(name);
+            // A payload that is accepted only now can make up for one that is rejected only now.
+            let may_be_swapped = self.is_degraded && self.rejected_logs.contains(&crc)
+                || self.has_rejection && self.unchecked_logs.contains(&crc);
             let is_confirmed = match effects {
-                Some(_) => recorded.remove(&(log_name_crc(name), log.next_offset())),
+                Some(_) => !may_be_swapped && recorded.remove(&(crc, log.next_offset())),
                 None => {
                     !self.is_degraded || is_plausible && !self.findings.holes.contains_key(&log.id)
                 }
@@ -537,6 +560,8 @@ impl<'a> Replay<'a> {
             (self.state.last_version, self.has_last_version) = (effects.last_version, true);
         }
         self.has_rejection = false;
+        self.rejected_logs.clear();
+        self.unchecked_logs.clear();
         self.publish();
     }
 
@@ -597,7 +622,18 @@ impl<'a> Replay<'a> {
         let versions = self.state.registers.iter_from(Box::default());
         let newest = versions.map(|(_, register)| register.version).max().unwrap_or(0);
         self.state.last_version = self.state.last_version.max(newest);
+        if self.is_degraded {
+            self.delete_session_registers();
+        }
         self.state.freeze();
+    }
+
+    fn delete_session_registers(&mut self) {
+        let names = self.state.registers.iter_from(Box::default()).map(|(name, _)| name);
+        let names = names.filter(|name| (self.format.is_session_register)(name));
+        for name in names.cloned().collect::<Vec<_>>() {
+            self.state.registers.remove(&name);
+        }
     }
 
     /// Extends a log that a command refers to an offset beyond. An implausibly distant offset is

@@ -11,11 +11,11 @@ use super::walk::{Depth, Item, Selection};
 use super::{Damage, LogName, Progress, RecordFormat, Report, Result, TopicNames, TransactionRole};
 use crate::bytes::ByteReader;
 use crate::chunk::frames::Payload;
-use crate::command::{ABORTED_INDEX_SUFFIX, COMPACTED_PREFIX};
+use crate::command::{ABORTED_INDEX_SUFFIX, COMPACTED_PREFIX, Command};
 use crate::objects::location::ObjectLocation;
 use crate::offset::Offset;
 use crate::state::State;
-use crate::state::log::LogId;
+use crate::state::log::{Log, LogId};
 
 /// The maximum number of times that a storage is read because its damage keeps changing.
 pub(super) const MAX_ROUNDS: usize = 8;
@@ -60,6 +60,7 @@ pub fn verify(
         let damage = &assessment.findings.damage;
         if damage.is_empty() || *damage == previous_damage || round == MAX_ROUNDS {
             assessment.rebuild_from_journal(&mut intact)?;
+            assessment.attach_better_prefixes();
             assessment.give_up_undecided_transactions()?;
             return Ok(assessment);
         }
@@ -177,36 +178,61 @@ impl Assessment {
         self.findings.holes.values().flatten().map(|hole| hole.end - hole.start).sum()
     }
 
-    /// Replaces the corrupt segments whose entries the journal still has, if that saves anything.
+    /// Replaces each corrupt segment whose entries the journal still has, if that saves anything.
     fn rebuild_from_journal(&mut self, intact: &mut HashSet<String>) -> Result<()> {
-        let (lost_offsets, mut replaced) = (self.lost_offsets(), Vec::new());
+        let mut has_replaced = false;
         for index in 0..self.view.parts.len() - 1 {
-            let part = &self.view.parts[index];
-            if lost_offsets > 0
-                && part.is_corrupt
-                && let Some(state) = self.view.rebuild(&self.format, &part.positions)?
-            {
-                let rebuilt = Source::Rebuilt(Box::new(state));
-                replaced.push((index, mem::replace(&mut self.view.parts[index].source, rebuilt)));
+            let (part, lost_offsets) = (&self.view.parts[index], self.lost_offsets());
+            if lost_offsets == 0 || !part.is_corrupt {
+                continue;
+            }
+            let Some(state) = self.view.rebuild(&self.format, &part.positions)? else { continue };
+            let rebuilt = Source::Rebuilt(Box::new(state));
+            let source = mem::replace(&mut self.view.parts[index].source, rebuilt);
+            let before = self.findings.clone();
+            self.scan(intact, &|_, _| ())?;
+            if self.lost_offsets() < lost_offsets {
+                (self.findings.damage, has_replaced) = (before.damage, true);
+            } else {
+                // A copy's entries hold no payloads. Others can refer to data objects that were
+                // deleted after they were packed.
+                (self.findings, self.view.parts[index].source) = (before, source);
             }
         }
-        if replaced.is_empty() {
-            return Ok(());
-        }
-        let before = self.findings.clone();
-        self.scan(intact, &|_, _| ())?;
-        if self.lost_offsets() < lost_offsets {
-            self.findings.damage = before.damage;
+        if has_replaced {
             // The entries also have the transactions that an earlier repair gave up.
             self.findings.undecided_logs.extend(self.view.state.logs.iter().map(|(_, log)| log.id));
-        } else {
-            // The entries can refer to data objects that were deleted after they were packed.
-            self.findings = before;
-            for (index, source) in replaced {
-                self.view.parts[index].source = source;
-            }
         }
         Ok(())
+    }
+
+    /// Attaches the compacted prefixes that have lost less than what they would replace. If the
+    /// command that attached one is lost, the payloads that it replaced may be gone already.
+    fn attach_better_prefixes(&mut self) {
+        let (state, holes) = (&mut self.view.state, &self.findings.holes);
+        let lost_before = |log: &Log, end: Offset| -> u64 {
+            let holes = holes.get(&log.id).into_iter().flatten();
+            holes
+                .map(|hole| hole.end.min(end).saturating_sub(hole.start.max(log.start_offset())))
+                .sum()
+        };
+        for prefix in &state.unattached_prefixes().map(str::to_owned).collect::<Vec<_>>() {
+            let Some((name, _)) = prefix.split_once(COMPACTED_PREFIX) else { continue };
+            let Some((log, new)) = state.logs.get(name).zip(state.logs.get(prefix)) else {
+                continue;
+            };
+            let (id, end) = (log.id, new.next_offset());
+            let old = state.compacted_prefix(id).map_or(0, |(_, _, old)| lost_before(old, end));
+            if lost_before(new, end) < old + lost_before(log, end) {
+                state.amend_frozen(&Command::Compact {
+                    log: name,
+                    id,
+                    prefix,
+                    end,
+                    checkpoint: b"",
+                });
+            }
+        }
     }
 
     /// Gives up the transactional payloads whose outcome is no longer recorded. A `read_committed`

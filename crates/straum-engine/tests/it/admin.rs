@@ -12,7 +12,7 @@ use journal::{Contents, Files, Journal, Location, Workload, format, topic_log};
 use straum_engine::admin::{self, AdminError, DumpItem, Report};
 use straum_engine::{
     Append, COMPACTED_PREFIX, Command, DeadLetters, DeliveryRules, OpenError, Outcome,
-    ProducerSequence, ShareAction, ShareCommand, ShareRanges, TransactionEnd,
+    ProducerEpoch, ProducerSequence, ShareAction, ShareCommand, ShareRanges, TransactionEnd,
     TransactionalProducer, Transition, WriteBatch, system,
 };
 
@@ -763,7 +763,7 @@ fn compact(journal: &mut Journal, log: &str) {
     let prefix = &format!("{log}{COMPACTED_PREFIX}{end}");
     let count = end.try_into().unwrap();
     journal.write(&[Command::Append(Append { count, ..Append::new(prefix, b"p0 compacted") })]);
-    let batch = WriteBatch::from(Command::Compact { log, id, prefix, end, checkpoint: b"" });
+    let batch = WriteBatch::from(Command::Compact { log, id, prefix, end, checkpoint: b"COMPACT" });
     let Journal::Disk(engine) = journal else { unreachable!() };
     // It is rejected while a segment is being sorted.
     while engine.write(&batch).is_err() {
@@ -811,6 +811,52 @@ fn compacted_records_survive_the_loss_of_the_newest_segment_or_are_reported() {
         }
     }
     assert!(kept > 0 && reported > 0, "{kept} {reported}");
+}
+
+#[test]
+fn lost_compaction_does_not_cost_the_records_that_it_has_kept() {
+    let (location, mut journal, _) = populate(false, 14, 0);
+    let log = &topic_log(1, 0);
+    (0..60).for_each(|_| _ = journal.append(log, &[b'p'; 200]));
+    compact(&mut journal, log);
+    let Journal::Disk(engine) = &mut journal else { unreachable!() };
+    while engine.has_pending_maintenance() {
+        engine.sync(system::now()).unwrap();
+    }
+    journal.append(log, b"p0");
+    let damaged = destroy(&location, ".wal", b"COMPACT");
+    assert_eq!(verify(&damaged).losses, []);
+
+    repair(&damaged);
+
+    assert!(damaged.start(false).unwrap().contents().records().eq(journal.contents().records()));
+}
+
+#[test]
+fn lost_truncation_does_not_expose_aborted_records() {
+    let (location, mut journal, _) = populate(true, 12, 0);
+    let (log, transactional_id) = (&topic_log(1, 0), "x");
+    let producer = journal.engine().transaction(transactional_id).unwrap().producer;
+    let sequence = ProducerSequence { id: producer.id, epoch: producer.epoch, first_sequence: 0 };
+    let append = Append::new(log, b"d\x01 aborted");
+    journal.write(&[
+        Command::Append(Append { producer: Some(sequence), transaction: Some(0), ..append }),
+        Command::EndTransaction(TransactionEnd {
+            issuer: TransactionalProducer { transactional_id, producer, transaction: 0 },
+            is_commit: false,
+            bumps_epoch: true,
+            new_producer_id: 9,
+            control_record: b"a\x01",
+        }),
+    ]);
+    let lost = Command::SetRegister { name: "LOST", value: None };
+    journal.write(&[Command::Truncate { log, before: 2 }, lost]);
+    journal.write(&[Command::Truncate { log: &format!("{log}\0aborted"), before: 1 }]);
+    journal.append(log, b"p0");
+
+    let losses = verify(&destroy(&location, "entry/", b"LOST")).losses;
+
+    assert_eq!(losses.into_iter().map(|(_, offsets)| offsets.start).collect::<Vec<_>>(), [0]);
 }
 
 #[test]
@@ -923,6 +969,71 @@ fn fenced_commit_does_not_replace_a_lost_abort() {
         repaired.contents().assert_subset_of(&journal.contents());
         assert!(repaired.engine().committed_offset("g", log).is_none(), "{lost_entries} lost");
     }
+}
+
+#[test]
+fn retry_does_not_take_the_offset_of_a_payload_that_a_lost_entry_invalidates() {
+    let (location, mut journal, _) = populate(true, 12, 0);
+    let (log, transactional_id) = (&topic_log(1, 0), "x");
+    let idempotent = Command::Append(Append {
+        producer: Some(ProducerSequence { id: 77, epoch: 0, first_sequence: 0 }),
+        ..Append::new(log, b"p0 once")
+    });
+    let transactional = |producer: ProducerEpoch, payload| {
+        let sequence =
+            ProducerSequence { id: producer.id, epoch: producer.epoch, first_sequence: 0 };
+        let append = Append::new(log, payload);
+        Command::Append(Append { producer: Some(sequence), transaction: Some(0), ..append })
+    };
+    let commit = |producer| {
+        Command::EndTransaction(TransactionEnd {
+            issuer: TransactionalProducer { transactional_id, producer, transaction: 0 },
+            is_commit: true,
+            bumps_epoch: true,
+            new_producer_id: 9,
+            control_record: b"c\x01",
+        })
+    };
+    let first = journal.engine().transaction(transactional_id).unwrap().producer;
+    journal.write(&[idempotent, transactional(first, b"d\x01 first")]);
+    journal.write(&[commit(first), Command::SetRegister { name: "LOST", value: None }]);
+    let second = journal.engine().transaction(transactional_id).unwrap().producer;
+    journal.write(&[idempotent, transactional(second, b"d\x01 second")]);
+    journal.write(&[commit(second)]);
+    journal.append(log, b"p0");
+    let damaged = destroy(&location, "entry/", b"LOST");
+
+    repair(&damaged);
+
+    damaged.start(false).unwrap().contents().assert_subset_of(&journal.contents());
+}
+
+#[test]
+fn missing_segment_adds_nothing_to_what_a_corrupt_copied_one_loses() {
+    let (source, mut journal, _) = populate(false, 12, 0);
+    let log = &topic_log(1, 0);
+    journal.append(log, b"p0 MARKED");
+    (0..5).for_each(|_| _ = journal.append(&topic_log(2, 1), b"p0"));
+    let restored = Location::new(true, &Files::new());
+    copy(&source, &restored).unwrap();
+    let copied = restored.files();
+    let mut journal = restored.start(false).unwrap();
+    for _ in 0..60 {
+        journal.append(&topic_log(2, 1), b"p0");
+        journal.wait_a_minute();
+    }
+    let mut files = restored.files();
+    for bytes in files.values_mut() {
+        if let Some(pos) = bytes.windows(6).position(|window| window == b"MARKED") {
+            bytes[pos] ^= 1;
+        }
+    }
+    let losses = verify(&Location::new(true, &files)).losses;
+    assert_eq!(losses.len(), 1);
+
+    files.remove(journal.listed_segments().iter().find(|it| !copied.contains_key(*it)).unwrap());
+
+    assert_eq!(verify(&Location::new(true, &files)).losses, losses);
 }
 
 #[test]

@@ -13,7 +13,9 @@ use straum_engine::admin::{self, AdminError, Progress, RecordFormat, Storage, Tr
 use straum_engine::{OpenError, ProducerEpoch};
 use tokio::runtime::Runtime;
 
-use crate::metadata::registers::{BROKER_PREFIX, COORDINATOR_PREFIX, PEER_SECRET};
+use crate::metadata::registers::{
+    BROKER_PREFIX, COORDINATOR_PREFIX, PEER_SECRET, is_member_register,
+};
 use crate::metrics::Metrics;
 use crate::protocol::batch;
 use crate::storage::bucket::AdminBucket;
@@ -370,7 +372,9 @@ fn record_format() -> RecordFormat {
             Some((batch::transactional_producer_id(payload)?, role))
         },
         // Its real retention is unknown.
-        topic_metadata: br#"{"retention.bytes":"-1","retention.ms":"-1"}"#.to_vec(),
+        topic_metadata:
+            br#"{"cleanup.policy":"delete","retention.bytes":"-1","retention.ms":"-1"}"#.to_vec(),
+        is_session_register: is_member_register,
     }
 }
 

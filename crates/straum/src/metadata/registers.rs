@@ -62,6 +62,12 @@ pub const GROUP_PREFIX: &str = "groups/";
 /// The prefix of the continuation registers of member values that exceed one register.
 pub const CONTINUATION_PREFIX: &str = "groups-rest/";
 
+/// Returns whether a register describes a member of a group, rather than the group itself.
+pub fn is_member_register(name: &str) -> bool {
+    name.starts_with(CONTINUATION_PREFIX)
+        || name.strip_prefix(GROUP_PREFIX).is_some_and(|rest| rest.matches('/').count() > 1)
+}
+
 /// Returns the command that writes a register.
 pub fn set_register<'a>(name: &'a str, value: &'a [u8]) -> Command<'a> {
     Command::SetRegister { name, value: Some(value) }

@@ -10,13 +10,17 @@ use std::process::Command;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::{ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 
 use crate::cli::{log_field, serve_in, try_serve_in};
-use crate::common::{Client, NON_IDEMPOTENT, batch, decode_fetched, produce_request};
+use crate::common::{
+    Client, NON_IDEMPOTENT, batch, decode_fetched, group_id, produce_request, str_bytes, topic_name,
+};
 use crate::process::BrokerProcess;
 
 /// The values of the topic `t`, by offset.
@@ -114,6 +118,26 @@ impl Broker {
                 .into_iter()
                 .map(|(offset, (.., value))| (offset, value.unwrap()));
             records.extend(values.filter(|(_, value)| value.starts_with("value")));
+        }
+    }
+
+    /// Sends a heartbeat for a member of the group `g`, until the coordinator is available.
+    async fn heartbeat(&mut self, member: &str, epoch: i32) -> ConsumerGroupHeartbeatResponse {
+        let request = ConsumerGroupHeartbeatRequest::default()
+            .with_group_id(group_id("g"))
+            .with_member_id(str_bytes(member))
+            .with_member_epoch(epoch)
+            .with_rebalance_timeout_ms(60_000)
+            .with_subscribed_topic_names(Some(vec![topic_name("t")]))
+            .with_topic_partitions(Some(Vec::new()));
+        loop {
+            let response = self.client.call(&request, 1).await;
+            if !ResponseError::try_from_code(response.error_code)
+                .is_some_and(|it| it.is_retriable())
+            {
+                return response;
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
@@ -280,4 +304,25 @@ async fn running_cluster_is_backed_up_incrementally_and_restored() {
     let (_broker, log) = serve_in(backup.dir.path(), &["--data-dir=."]);
     assert_eq!(log_field(&log, "default topic retention", "retained"), "indefinitely");
     assert_eq!(storage(&["verify", &Location::new(true).argument()]).0, 3);
+}
+
+#[tokio::test]
+async fn consumers_rejoin_after_a_repair_that_lost_a_join() {
+    let (location, mut broker, mut records) = populate(true).await;
+    let epoch = broker.heartbeat("lost member", 0).await.member_epoch;
+    let other_epoch = broker.heartbeat("other", 0).await.member_epoch;
+    assert!(broker.heartbeat("lost member", epoch).await.member_epoch > epoch);
+    broker.produce(1, &mut records).await;
+    broker.stop();
+    let has_join = |bytes: &[u8]| bytes.windows(11).any(|window| window == b"lost member");
+    let entries = location.files("entry/");
+    fs::remove_file(entries.iter().find(|(_, bytes)| has_join(bytes)).unwrap().0).unwrap();
+
+    assert_eq!(storage(&["repair", "--accept-data-loss", &location.argument()]).0, 0);
+
+    let mut broker = location.start().await.unwrap();
+    let unknown = broker.heartbeat("other", other_epoch).await.error_code;
+    assert_eq!(unknown, ResponseError::UnknownMemberId.code());
+    assert!(broker.heartbeat("other", 0).await.member_epoch > other_epoch);
+    assert_eq!(broker.consume().await, Ok(records));
 }

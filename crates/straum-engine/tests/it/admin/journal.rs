@@ -36,6 +36,7 @@ pub(super) fn format() -> RecordFormat {
             _ => None,
         },
         topic_metadata: Vec::new(),
+        is_session_register: |_| false,
     }
 }
 
@@ -444,6 +445,14 @@ impl Journal {
     pub(super) fn listed_segments(&self) -> Vec<String> {
         let Self::Shared(shared) = self else { unreachable!() };
         shared.replica.listed_segments().map(ObjectLocation::object_key).collect()
+    }
+
+    /// Lets a replica take over the segment uploads that it has left to another instance.
+    pub(super) fn wait_a_minute(&mut self) {
+        let Self::Shared(shared) = self else { unreachable!() };
+        shared.now_ns += 60_000_000_000;
+        shared.replica.handle_timeout(shared.now_ns);
+        shared.run().unwrap();
     }
 
     /// Writes what a broker writes at a clean shutdown.

@@ -142,7 +142,7 @@ impl<W: Write> Printer<W> {
             };
             writeln!(
                 out,
-                "  any changes that {entries} made to topics, configs, users, ACLs, committed offsets, share groups and transactions"
+                "  any changes that {entries} made to topics, configs, users, ACLs, start offsets, committed offsets, share groups and transactions"
             )?;
             writeln!(out, "  any later changes that depended on those")?;
         }
