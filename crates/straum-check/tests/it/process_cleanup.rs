@@ -71,9 +71,8 @@ fn processes_in(dir: &Path) -> Vec<PathBuf> {
 
 #[test]
 fn no_process_is_leaked_after_any_fatal_signal() {
-    for signal in
-        [Signal::HUP, Signal::INT, Signal::TERM, Signal::QUIT, Signal::ABORT, Signal::KILL]
-    {
+    // Not SIGQUIT, which a shell's background job ignores.
+    for signal in [Signal::HUP, Signal::INT, Signal::TERM, Signal::ABORT, Signal::KILL] {
         let (mut checker, dir) = start_checker(&format!("signal-{}", signal.as_raw()), &[]);
         checker.send_signal(signal);
         checker.0.wait().unwrap();

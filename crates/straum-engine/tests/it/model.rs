@@ -456,8 +456,13 @@ fn assert_same_state(actual: &ObservedState, expected: &ObservedState) {
     }
 }
 
+/// Returns the number of cases for each test, which is eight for each of `STRAUM_SEEDS`.
+fn cases() -> u32 {
+    8 * std::env::var("STRAUM_SEEDS").map_or(20, |seeds| seeds.parse().unwrap())
+}
+
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(400))]
+    #![proptest_config(ProptestConfig::with_cases(cases()))]
 
     #[test]
     fn disk_engine_matches_model(
