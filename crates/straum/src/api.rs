@@ -287,6 +287,7 @@ pub async fn dispatch(
         waiting_since: session.busy_since,
         memory,
         is_large: false.into(),
+        is_late: false.into(),
         missing_permissions: MissingPermissions::default(),
     });
     let response = {

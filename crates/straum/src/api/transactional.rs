@@ -22,9 +22,9 @@ pub(super) fn may_be_abandoned(
     let previous_end_ms = broker.engine().transaction(transactional_id).map(|it| it.updated_at_ms);
     // Another broker's clock may have dated that end, so a request that has not waited is exempt.
     let has_waited = arrived_ms + MIN_CLIENT_TIMEOUT_MS <= broker.now().time_ms;
-    has_waited && previous_end_ms.is_some_and(|end_ms| arrived_ms < end_ms)
-        || broker.may_predate_pause(&context.scope)
-        || context.producer_history.disconnected.initialized()
+    let is_late = has_waited && previous_end_ms.is_some_and(|end_ms| arrived_ms < end_ms)
+        || broker.may_predate_pause(&context.scope);
+    context.scope.reject_as_late_if(is_late) || context.producer_history.disconnected.initialized()
 }
 
 /// Proposes a transaction's commands. Returns the outcome of the last one, or the error for the

@@ -261,10 +261,12 @@ impl BrokerHandle {
         let request = RequestScope::current(); // Its memory covers the write until that completes.
         self.enqueue(|broker, sender| {
             let (batch, value) = build(broker);
-            let is_late = request.as_ref().is_some_and(|request| broker.may_predate_pause(request));
+            let is_late = request.as_ref().is_some_and(|request| {
+                request.reject_as_late_if(!batch.is_empty() && broker.may_predate_pause(request))
+            });
             let callback = Box::new(move |result| _ = (sender.send((value, result)), request));
             let proposer = ProposalRecipient::Task(callback);
-            if is_late && !batch.is_empty() {
+            if is_late {
                 broker.complete_proposal(proposer, Err(WriteError::Unavailable));
             } else {
                 broker.propose(&batch, proposer);

@@ -45,6 +45,8 @@ pub struct RequestScope {
     pub clock: Arc<ConnectionClock>,
     /// The earliest time at which the request can have arrived, unless the process was paused.
     pub waiting_since: Instant,
+    /// Whether the request was rejected because its client may have given up on it.
+    pub is_late: AtomicBool,
     /// The memory for everything that the request reads, builds or writes.
     pub memory: Reservation,
     /// Whether the request or its response has so many elements that it would delay the other
@@ -58,6 +60,12 @@ impl RequestScope {
     /// Returns the request of the current task, if it has one.
     pub fn current() -> Option<Arc<Self>> {
         CURRENT_REQUEST.try_with(Arc::clone).ok()
+    }
+
+    /// Sets [`is_late`](Self::is_late) if `condition` holds, and returns `condition`.
+    pub fn reject_as_late_if(&self, condition: bool) -> bool {
+        self.is_late.fetch_or(condition, Ordering::Relaxed);
+        condition
     }
 }
 
@@ -275,6 +283,7 @@ mod tests {
             waiting_since: Instant::now(),
             memory,
             is_large: false.into(),
+            is_late: false.into(),
         })
     }
 

@@ -66,6 +66,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
 /// The time after which a connection is closed if the client does not read any of a response.
 const WRITE_TIMEOUT: Duration = Duration::from_mins(1);
 
+/// How long a connection may have been busy before a late request closes it.
+const MAX_LATE_BACKLOG: Duration = Duration::from_secs(1);
+
 /// How long responses are still sent after the client has half-closed the connection.
 const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -501,6 +504,13 @@ async fn write_responses(
         let scope = Arc::clone(&request.scope);
         let response = writer.flush_while_waiting(pin!(request.respond(server))).await??;
         server.metrics.record_response(scope.api_key, received_at.elapsed());
+        // Its retry would queue behind the same backlog, and be late again. A throttled client may
+        // never drain it, so it has to reconnect.
+        if scope.is_late.load(Ordering::Relaxed)
+            && received_at > scope.waiting_since + MAX_LATE_BACKLOG
+        {
+            in_flight.close();
+        }
         let Some(response) = response else { continue };
         server.metrics.record_bytes_sent(response.size_bytes);
         writer.write_response(response, scope, server).await?;

@@ -468,7 +468,7 @@ async fn record_of_a_client_that_has_hung_up_joins_no_transaction() {
     assert_eq!(end_offsets(&mut new, "t").await, (0, 0));
 }
 
-/// The first request waits for memory, and the second behind it. A quota has the same effect.
+/// The records wait for memory, and the offset behind one of them. A quota has the same effect.
 #[tokio::test]
 async fn requests_that_have_waited_since_an_earlier_transaction_do_not_join_the_next() {
     let server = in_memory_server();
@@ -480,16 +480,21 @@ async fn requests_that_have_waited_since_an_earlier_transaction_do_not_join_the_
     hog.resize(server.limits.memory.capacity_bytes() - 500_000);
     let record = format!("late:{}", "x".repeat(500_000));
     old.send(&encode_frame(&producer.produce_request("t", &record), 10, 1)).await;
-    old.send(&encode_frame(&producer.offset_commit_request(100), 4, 2)).await;
+    let mut coordinator = Client::new(&server);
+    let other = produce_request("other", vec![(0, batch(NON_IDEMPOTENT, &[(1, None, &record)]))]);
+    coordinator.send(&encode_frame(&other, 10, 1)).await;
+    coordinator.send(&encode_frame(&producer.offset_commit_request(100), 4, 2)).await;
     tokio::time::sleep(Duration::from_millis(1_200)).await;
     assert_eq!(producer.end_txn(&mut new, false).await, 0);
     assert_eq!(producer.add_partition(&mut new, "t").await, 0);
     assert_eq!(producer.stage_offset(&mut new, 10, -1).await, 0);
 
     drop(hog);
-    assert!(old.receive().await.is_some() && old.receive().await.is_some());
+    assert!(coordinator.receive().await.is_some() && coordinator.receive().await.is_some());
+    assert!(old.receive().await.is_some());
+    assert_eq!(old.receive().await, None, "the retry must not queue behind late requests");
 
-    producer.send(&mut old, "t", "live").await;
+    producer.send(&mut new, "t", "live").await;
     assert_eq!(producer.end_txn(&mut new, true).await, 0);
     assert_eq!(read_committed(&mut new, "t").await, ["live"]);
     let response = new.call(&offset_fetch_request(), 7).await;
