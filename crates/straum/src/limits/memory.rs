@@ -60,6 +60,13 @@ const MAX_RECLAIM_INTERVAL: Duration = Duration::from_millis(320);
 /// wait for each other.
 const STARVATION_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// How long a request that waits to grow keeps new requests out. Those in progress have ended by
+/// then, so what is left, such as the long polls of idle consumers, may never leave it enough.
+const PRIORITY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a request waits to grow before it fails: the clients' default `request.timeout.ms`.
+const GROWTH_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// The reason why a request cannot have more memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReserveError {
@@ -71,6 +78,9 @@ pub enum ReserveError {
     /// It would have to wait, and those that wait already have too much [`PinnedMemory`].
     #[error("too many requests are waiting for memory while the metadata changes")]
     TooMuchPinned,
+    /// It has waited for 30 seconds.
+    #[error("the request timed out waiting for {0} bytes of memory: raise the broker's --memory")]
+    TimedOut(usize),
 }
 
 /// The size of replaced versions of topics and group configs, which only the requests that have
@@ -127,7 +137,8 @@ struct Ledger {
     clients: Slab<ClientEntry>,
     client_ids: HashMap<String, usize>,
     connections: Slab<ConnectionEntry>,
-    waiters: BTreeMap<WaiterKey, Waiter>,
+    /// Each has a sender that is dropped when its memory is reserved.
+    waiters: BTreeMap<WaiterKey, (Waiter, oneshot::Sender<()>)>,
     /// The most that a request in progress has waited for, decaying once it has been served. The
     /// next requests are likely to need as much.
     awaited_bytes: usize,
@@ -209,13 +220,24 @@ struct WaiterKey {
     ticket: u64,
 }
 
-#[derive(Debug)]
+impl WaiterKey {
+    fn shares_queue_with(&self, other: &Self) -> bool {
+        (self.client, self.purpose) == (other.client, other.purpose)
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
 struct Waiter {
     connection: usize,
     bytes: usize,
     since: Instant,
-    /// Dropped when the memory is reserved.
-    _granted: oneshot::Sender<()>,
+}
+
+/// The first waiter of a queue.
+struct QueueHead {
+    key: WaiterKey,
+    waiter: Waiter,
+    is_alone: bool,
 }
 
 impl MemoryBudget {
@@ -391,34 +413,46 @@ impl Ledger {
         self.serve_waiters();
     }
 
-    /// Returns the first waiter of each queue, lightest client first.
-    fn queue_heads(&self) -> Vec<WaiterKey> {
-        let next_queue = |head: &WaiterKey| {
-            let end = WaiterKey { size_class: u32::MAX, ..*head };
-            self.waiters.range(end..).next().map(|(key, _)| *key)
-        };
-        let first = self.waiters.keys().next().copied();
-        let mut heads: Vec<_> = std::iter::successors(first, next_queue).collect();
-        heads.sort_by_key(|key| self.weights(self.waiters[key].connection).0);
+    /// Returns the first waiter of each queue, lightest client first, then oldest first.
+    fn queue_heads(&self) -> Vec<QueueHead> {
+        let (mut heads, mut rest) = (Vec::new(), self.waiters.range(..).peekable());
+        while let Some((&key, &(waiter, _))) = rest.next() {
+            let is_alone = rest.peek().is_none_or(|(next, _)| !next.shares_queue_with(&key));
+            if !is_alone {
+                rest = self.waiters.range(WaiterKey { size_class: u32::MAX, ..key }..).peekable();
+            }
+            heads.push(QueueHead { key, waiter, is_alone });
+        }
+        heads.sort_by_cached_key(|head| (self.clients[head.key.client].bytes, head.key.ticket));
         heads
     }
 
+    /// Runs on every release, when thousands of clients may each have one request waiting. Those
+    /// must not cost a search each.
     fn serve_waiters(&mut self) {
         if self.waiters.is_empty() {
             return;
         }
-        for head in self.queue_heads() {
-            while let Some((&oldest, _)) = self.waiters.range(head..).next()
-                && (oldest.client, oldest.purpose) == (head.client, head.purpose)
+        let now = Instant::now();
+        for QueueHead { key: head, waiter, is_alone } in self.queue_heads() {
+            let may_overdraw = |ledger: &Self, waiter: &Waiter| {
+                head.purpose == Purpose::Continue && ledger.may_overdraw(waiter, now)
+            };
+            if is_alone
+                && self.missing_bytes(waiter.connection, head.purpose, waiter.bytes) > 0
+                && !may_overdraw(self, &waiter)
+            {
+                continue;
+            }
+            while let Some((&oldest, &(oldest_waiter, _))) = self.waiters.range(head..).next()
+                && oldest.shares_queue_with(&head)
             {
                 let mut class =
                     self.waiters.range(oldest..WaiterKey { ticket: u64::MAX, ..oldest });
                 let next = if self.serves_newest { class.next_back() } else { class.next() };
-                let Some((&key, waiter)) = next else { break };
+                let Some((&key, &(waiter, _))) = next else { break };
                 if !self.try_charge(waiter.connection, key.purpose, waiter.bytes) {
-                    if key.purpose == Purpose::Continue
-                        && self.may_overdraw(&self.waiters[&oldest], Instant::now())
-                    {
+                    if may_overdraw(self, &oldest_waiter) {
                         self.overdraw(oldest);
                     }
                     break;
@@ -429,9 +463,13 @@ impl Ledger {
         }
     }
 
+    fn all_waiters(&self) -> impl Iterator<Item = (&WaiterKey, &Waiter)> {
+        self.waiters.iter().map(|(key, (waiter, _))| (key, waiter))
+    }
+
     /// Returns the waiters whose requests are in progress.
     fn stuck_waiters(&self) -> impl Iterator<Item = &Waiter> {
-        self.waiters.iter().filter(|(key, _)| key.purpose == Purpose::Continue).map(|(_, it)| it)
+        self.all_waiters().filter(|(key, _)| key.purpose == Purpose::Continue).map(|(_, it)| it)
     }
 
     fn may_overdraw(&self, waiter: &Waiter, now: Instant) -> bool {
@@ -441,7 +479,7 @@ impl Ledger {
     }
 
     fn overdraw(&mut self, key: WaiterKey) {
-        if let Some(waiter) = self.waiters.remove(&key) {
+        if let Some((waiter, _)) = self.waiters.remove(&key) {
             self.charge(waiter.connection, key.purpose, waiter.bytes);
             (self.overdrawn, self.overdrawn_at) = (Some(waiter.connection), Instant::now());
         }
@@ -453,41 +491,41 @@ impl Ledger {
             return;
         }
         self.reclaimed_at = now;
-        self.awaited_bytes =
-            self.stuck_waiters().map(|it| it.bytes).fold(self.awaited_bytes / 8 * 7, usize::max);
+        let has_priority = |waiter: &Waiter| now < waiter.since + PRIORITY_TIMEOUT;
+        let awaited = self.stuck_waiters().filter(|it| has_priority(it)).map(|it| it.bytes);
+        self.awaited_bytes = awaited.fold(self.awaited_bytes / 8 * 7, usize::max);
         self.serve_waiters();
-        let starving =
-            || self.waiters.iter().filter(|(_, it)| now >= it.since + STARVATION_TIMEOUT);
+        let starving = || self.all_waiters().filter(|(_, it)| now >= it.since + STARVATION_TIMEOUT);
         // New requests would only add to the memory that those in progress are waiting for.
-        let purpose = starving().map(|(key, _)| key.purpose).min();
+        let excludes_new =
+            starving().any(|(key, it)| key.purpose == Purpose::Continue && has_priority(it));
         if starving().any(|(_, waiter)| Some(waiter.connection) == self.overdrawn) {
             self.overdrawn = None;
         }
-        let candidates = self
-            .waiters
-            .iter()
-            .filter(|(key, waiter)| Some(key.purpose) == purpose && self.may_overdraw(waiter, now));
-        if let Some(key) = candidates.map(|(key, _)| *key).min_by_key(|key| key.ticket) {
+        let candidates = self.all_waiters().filter(|(key, waiter)| {
+            (key.purpose == Purpose::Continue || !excludes_new) && self.may_overdraw(waiter, now)
+        });
+        let candidates = candidates.map(|(key, _)| *key);
+        if let Some(key) = candidates.min_by_key(|key| (key.purpose, key.ticket)) {
             self.overdraw(key);
         }
-        let weigh = |key: &WaiterKey| {
-            let waiter = &self.waiters[key];
+        let weigh = |QueueHead { waiter, .. }: &QueueHead| {
             let (client_bytes, connection_bytes) = self.weights(waiter.connection);
             (client_bytes + waiter.bytes, connection_bytes + waiter.bytes)
         };
         if let Some(lightest) = self.queue_heads().into_iter().min_by_key(weigh) {
-            self.evict_for(lightest, weigh(&lightest), now);
+            self.evict_for(&lightest, weigh(&lightest), now);
         }
     }
 
     /// Evicts all stalled connections, and as many much heavier ones as a waiter needs.
     fn evict_for(
         &mut self,
-        key: WaiterKey,
+        QueueHead { key, waiter, .. }: &QueueHead,
         (client_bytes, connection_bytes): (usize, usize),
         now: Instant,
     ) {
-        let Waiter { connection: waiting, bytes, since, .. } = self.waiters[&key];
+        let Waiter { connection: waiting, bytes, since } = *waiter;
         let mut missing_bytes = self.missing_bytes(waiting, key.purpose, bytes);
         let least_bytes = self.stuck_waiters().map(|waiter| waiter.bytes).min().unwrap_or(0);
         let stuck: HashSet<_> = self.stuck_waiters().map(|waiter| waiter.connection).collect();
@@ -690,7 +728,7 @@ impl Reservation {
     /// Waits until `bytes` more are reserved.
     ///
     /// # Errors
-    /// Fails if no request may have that much.
+    /// Fails if no request may have that much, or if it cannot wait for it.
     pub async fn grow(&self, bytes: usize) -> Result<(), ReserveError> {
         self.acquire(Purpose::Continue, bytes).await
     }
@@ -740,21 +778,21 @@ impl Reservation {
             if purpose == Purpose::Continue {
                 self.account.budget.check_may_wait()?;
             }
-            Box::pin(self.wait(purpose, bytes)).await;
+            Box::pin(self.wait(purpose, bytes)).await?;
         }
         Ok(())
     }
 
-    async fn wait(&self, purpose: Purpose, bytes: usize) {
+    async fn wait(&self, purpose: Purpose, bytes: usize) -> Result<(), ReserveError> {
         let Account { budget, id, .. } = &*self.account;
-        let (sender, mut granted) = oneshot::channel();
+        let ((sender, mut granted), since) = (oneshot::channel(), Instant::now());
         let _queued = {
             let mut ledger = budget.lock();
             ledger.last_ticket += 1;
             let (client, ticket) = (ledger.connections[*id].client, ledger.last_ticket);
             let key = WaiterKey { client, purpose, size_class: bytes.ilog2(), ticket };
-            let waiter = Waiter { connection: *id, bytes, since: Instant::now(), _granted: sender };
-            ledger.waiters.insert(key, waiter);
+            let waiter = Waiter { connection: *id, bytes, since };
+            ledger.waiters.insert(key, (waiter, sender));
             if purpose == Purpose::Continue {
                 ledger.awaited_bytes = ledger.awaited_bytes.max(bytes);
             }
@@ -766,9 +804,13 @@ impl Reservation {
             (purpose == Purpose::Continue).then(|| self.account.blocked(BlockedOn::Memory));
         let mut interval = MIN_RECLAIM_INTERVAL;
         while timeout(interval, &mut granted).await.is_err() {
+            if purpose == Purpose::Continue && since.elapsed() >= GROWTH_TIMEOUT {
+                return Err(ReserveError::TimedOut(bytes));
+            }
             budget.lock().reclaim(Instant::now());
             interval = (2 * interval).min(MAX_RECLAIM_INTERVAL);
         }
+        Ok(())
     }
 }
 
@@ -877,6 +919,33 @@ mod tests {
                 run_producers(connections, (frame_bytes, 750_000)).await;
             }
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn growth_that_never_fits_lets_new_requests_in_and_fails() {
+        let budget = MemoryBudget::new(64 * MB, PinnedMemory::default());
+        let _polls = budget.open_account("idle".into(), 20 * MB).reserve(18 * MB).await.unwrap();
+        let request = connect(&budget, "producer").reserve(1_000).await.unwrap();
+        let bystander = connect(&budget, "bystander");
+        let (grown, received) = tokio::join!(
+            biased;
+            timeout(2 * GROWTH_TIMEOUT, request.grow(30 * MB)),
+            timeout(2 * PRIORITY_TIMEOUT, bystander.reserve(MB)),
+        );
+        assert!(received.is_ok());
+        assert_eq!(grown, Ok(Err(ReserveError::TimedOut(30 * MB))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn equally_heavy_clients_are_served_in_order_of_arrival() {
+        let budget = MemoryBudget::new(64 * MB, PinnedMemory::default());
+        let (late, early) = (connect(&budget, "late"), connect(&budget, "early"));
+        let held = connect(&budget, "other").empty_reservation();
+        held.resize(64 * MB);
+        let (mut early, mut late) = (pin!(early.reserve(MB)), pin!(late.reserve(MB)));
+        assert!(early.as_mut().now_or_never().is_none() && late.as_mut().now_or_never().is_none());
+        held.resize(60_500_000);
+        assert!(late.as_mut().now_or_never().is_none() && early.now_or_never().is_some());
     }
 
     #[tokio::test]
