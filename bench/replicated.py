@@ -17,7 +17,6 @@ import contextlib
 import datetime
 import json
 import os
-import pathlib
 import re
 import select
 import shlex
@@ -32,7 +31,7 @@ import replicated_report
 from clusters import MINIO, KafkaCluster, StraumCluster, postgres_bin_dir
 from replicated_report import DELAYED, LOOPBACK
 from results import format_number
-from servers import ROOT, WORK_DIR, build, describe_environment, run
+from servers import LOAD, ROOT, STRAUM, WORK_DIR, build, build_straum, describe_environment, run
 
 SERVERS = ("kafka", "kafka-synced", "straum-postgres", "straum-journal", "straum-bucket")
 TOPICS = {"latency": 1, "transactions": 1, "java-1": 1, "java-12": 12, "failover": 12}
@@ -52,41 +51,29 @@ def parse_arguments():
     add("--warm-up", type=int, default=150, metavar="SECONDS", help="duration of Kafka's warm-up (default: 150)")
     add("--servers", type=lambda names: names.split(","), default=SERVERS, metavar="NAME,...", help="(default: all)")
     add("--loopback-only", action="store_true", help="skip the 1 ms network, which needs a network namespace")
-    add("--profile", metavar="NAME", help="Cargo profile of Straum (default: dist)")
-    add("--bin-dir", type=pathlib.Path, metavar="DIR", help="use straum and straum-load from DIR, built with --profile")
     add("--update-docs", action="store_true", help="write the tables to docs/benchmarks.md")
     add("--results", nargs="+", metavar="FILE", help="report on saved results; the first file with a server counts")
     options = parser.parse_args()
     if unknown := set(options.servers) - set(SERVERS):
         parser.error(f"unknown server {unknown.pop()}; see --help")
-    if options.bin_dir and not options.profile:
-        parser.error("--bin-dir requires --profile, which is published with the results")
-    options.is_built = bool(options.bin_dir or os.environ.get("BUILT"))
-    options.profile = options.profile or "dist"
-    options.bin_dir = (options.bin_dir or ROOT / "target" / options.profile.replace("dev", "debug")).resolve()
     return options
 
 
 def install(options):
     WORK_DIR.mkdir(parents=True, exist_ok=True)
-    if not options.is_built:
-        build(f"cargo build --profile {options.profile} -p straum -p straum-load")
-    if not all((options.bin_dir / binary).exists() for binary in ("straum", "straum-load")):
-        sys.exit(f"straum or straum-load is missing in {options.bin_dir}; see --profile and --bin-dir")
+    build_straum()
     build(["bash", "-c", ". clients/common.sh && install_client kafka"])
     if {"straum-journal", "straum-bucket"} & set(options.servers) and not MINIO.exists():
         build("go install github.com/minio/minio@latest", env={"GOBIN": str(MINIO.parent)})
     postgres_bin_dir()
 
 
-def describe_run(options):
+def describe_run():
     environment = describe_environment(["kafka"])
-    for name, binary in (("PostgreSQL", postgres_bin_dir() / "postgres"), ("straum", options.bin_dir / "straum")):
+    for name, binary in (("PostgreSQL", postgres_bin_dir() / "postgres"), ("straum", STRAUM)):
         version = re.search(r"\d+(\.\d+)+", run([binary, "--version"]))[0]
         environment["versions"] = {name: version, **environment["versions"]}
-    # The command is published, so omit the local path.
-    command = re.sub(r" --bin-dir[ =]('.*?'|\S+)", "", shlex.join(["bench/compare", *sys.argv[1:]]))
-    return environment | {"command": command, "profile": options.profile}
+    return environment | {"command": shlex.join(["bench/compare", *sys.argv[1:]])}
 
 
 class JavaClient:
@@ -123,7 +110,7 @@ class Benchmark:
         self.cluster, self.java, self.options, self.save = cluster, partial(java.call, cluster), options, save
 
     def load(self, subcommand, address, topic, arguments):
-        command = [self.options.bin_dir / "straum-load", "kafka", subcommand, "--bootstrap", address, "--topic", topic]
+        command = [LOAD, "kafka", subcommand, "--bootstrap", address, "--topic", topic]
         return json.loads(run([*command, "--seconds", self.options.seconds, *arguments.split()], timeout_s=120))
 
     def latency(self, subcommand):
@@ -218,7 +205,7 @@ def run_kafka(java, options, save):
 
 def run_straum(server, java, options, save):
     has_postgres, rounds = server != "straum-bucket", range(1, options.rounds + 1)
-    with StraumCluster(server, options.bin_dir / "straum", has_postgres, server != "straum-postgres") as cluster:
+    with StraumCluster(server, STRAUM, has_postgres, server != "straum-postgres") as cluster:
         benchmark = Benchmark(cluster, java, options, save)
         if has_postgres:
             save(0, server, LOOPBACK, "warm-up", partial(benchmark.warm_up, 0))
@@ -234,7 +221,7 @@ def run_straum(server, java, options, save):
 def run_all(options):
     """Measures all servers and returns the path of the results file."""
     path, started_at = WORK_DIR / f"replicated-{datetime.datetime.now():%Y-%m-%dT%H%M%S}.jsonl", time.monotonic()
-    path.write_text(json.dumps(describe_run(options)) + "\n", encoding="utf-8")
+    path.write_text(json.dumps(describe_run()) + "\n", encoding="utf-8")
     print(f"Saving results in {path}", flush=True)
 
     def save(number, server, network_name, case, measure):
@@ -244,7 +231,7 @@ def run_all(options):
             result["metrics"] = measure()
             summary = "  ".join(f"{name} {format_number(value)}" for name, value in result["metrics"].items())
         except Exception as error:
-            summary = result["error"] = f"{type(error).__name__}: {error}".replace(f"{options.bin_dir}/", "")
+            summary = result["error"] = f"{type(error).__name__}: {error}".replace(f"{STRAUM.parent}/", "")
         with open(path, "a", encoding="utf-8") as file:
             file.write(json.dumps(result) + "\n")
         print(f"{time.monotonic() - started_at:4.0f} s  {number}  {server:16} {network_name:9} {case:13}", summary)

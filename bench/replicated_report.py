@@ -79,7 +79,6 @@ def ceiling_table(results):
 def introduction(environment, results):
     versions = ", ".join(f"{name} {version}" for name, version in environment["versions"].items())
     text = f"Measured on {environment['date']}: {environment['machine']}. Versions: {versions}. "
-    text += f"Straum was built with the `{environment['profile']}` profile. "
     text += f"Values are medians of {max((result['round'][1] for result in results), default=0)} rounds."
     for server, seconds in medians(results, LOOPBACK, "warm-up", "seconds").items():
         if server.startswith("kafka"):

@@ -15,8 +15,8 @@ import tempfile
 import time
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
-STRAUM = ROOT / "target/dist/straum"
-LOAD = ROOT / "target/dist/straum-load"
+STRAUM = ROOT / "target/release/straum"
+LOAD = ROOT / "target/release/straum-load"
 WORK_DIR = ROOT / "target/compare"
 LIBRDKAFKA = WORK_DIR / "librdkafka"
 
@@ -41,9 +41,15 @@ COMMANDS = {
 }
 
 
+def build_straum():
+    """Builds the broker and the load generator, unless $BUILT is set."""
+    if not os.environ.get("BUILT"):
+        build("cargo build --release -p straum -p straum-load")
+
+
 def install(servers):
-    """Builds Straum with the dist profile and installs any missing servers and clients."""
-    build("cargo build --profile dist -p straum -p straum-load")
+    """Builds Straum and installs any missing servers and clients."""
+    build_straum()
     if "redis" in servers and not shutil.which("redis-server"):
         build("apt-get update")
         build("apt-get install --yes redis-server")
