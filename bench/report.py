@@ -48,20 +48,16 @@ def print_report(paths, update_docs):
     if update_docs:
         page = PAGE.read_text(encoding="utf-8")
         before, after = page.split(BEGIN)
-        overview = introduction(environment) + targets_section(results) + write_charts(results)
-        text = overview + summaries + failures(results)
+        text = introduction(environment) + targets_section(results) + summaries + failures(results)
+        write_charts(results)
         PAGE.write_text(before + BEGIN + text + END + after.split(END)[1], encoding="utf-8")
 
 
 def write_charts(results):
-    """Writes the charts and returns the Markdown that embeds them."""
-    links = ""
     for metric, file_name, title in CHARTS:
         rows = metric_rows("produce", metric, results)
         if any("kafka" in servers for servers in rows.values()):
             (ROOT / "docs/images" / file_name).write_text(render_chart(rows, title), encoding="utf-8")
-            links += f"\n![{title}](images/{file_name})\n"
-    return links
 
 
 def read_results(paths):
