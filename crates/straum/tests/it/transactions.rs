@@ -492,7 +492,8 @@ async fn requests_that_have_waited_since_an_earlier_transaction_do_not_join_the_
     drop(hog);
     assert!(coordinator.receive().await.is_some() && coordinator.receive().await.is_some());
     assert!(old.receive().await.is_some());
-    assert_eq!(old.receive().await, None, "the retry must not queue behind late requests");
+    let closed = tokio::time::timeout(Duration::from_mins(1), old.receive()).await;
+    assert_eq!(closed, Ok(None), "the retry must not queue behind late requests");
 
     producer.send(&mut new, "t", "live").await;
     assert_eq!(producer.end_txn(&mut new, true).await, 0);

@@ -125,7 +125,8 @@ fn resumed_broker_does_not_append_a_record_that_waited_for_it() {
         let request = produce_request("t", vec![(0, batch(NON_IDEMPOTENT, &[(1, None, "v")]))]);
         simulation.call(2, request, 9).unwrap().responses[0].partition_responses[0].base_offset
     };
-    simulation.pause(2, seconds(10));
+    // After a longer pause, the broker would also reject the write as it does in an outage.
+    simulation.pause(2, seconds(4));
     assert_eq!(produce(&mut simulation), -1);
     simulation.advance(seconds(2));
     assert_eq!(produce(&mut simulation), 0);
