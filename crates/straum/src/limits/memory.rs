@@ -449,14 +449,18 @@ impl Ledger {
             {
                 let mut class =
                     self.waiters.range(oldest..WaiterKey { ticket: u64::MAX, ..oldest });
-                let next = if self.serves_newest { class.next_back() } else { class.next() };
-                let Some((&key, &(waiter, _))) = next else { break };
-                if !self.try_charge(waiter.connection, key.purpose, waiter.bytes) {
+                let newest = class.next_back().filter(|_| self.serves_newest);
+                let newest = newest.map(|(key, (waiter, _))| (*key, *waiter));
+                // Eviction looks only at the oldest, so that one must not wait although it fits.
+                let mut candidates = newest.into_iter().chain([(oldest, oldest_waiter)]);
+                let Some((key, _)) = candidates
+                    .find(|(_, it)| self.try_charge(it.connection, head.purpose, it.bytes))
+                else {
                     if may_overdraw(self, &oldest_waiter) {
                         self.overdraw(oldest);
                     }
                     break;
-                }
+                };
                 self.waiters.remove(&key);
                 self.serves_newest ^= true;
             }
@@ -946,6 +950,21 @@ mod tests {
         assert!(early.as_mut().now_or_never().is_none() && late.as_mut().now_or_never().is_none());
         held.resize(60_500_000);
         assert!(late.as_mut().now_or_never().is_none() && early.now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn oldest_waiter_is_served_if_the_newest_does_not_fit() {
+        let budget = MemoryBudget::new(64 * MB, PinnedMemory::default());
+        let held = connect(&budget, "other").empty_reservation();
+        let (old, new) = (connect(&budget, "client"), connect(&budget, "client"));
+        // Each request that is served passes the turn to the other end of the queue.
+        for _ in 0..2 {
+            held.resize(64 * MB);
+            let (mut old, mut new) = (pin!(old.reserve(1_100_000)), pin!(new.reserve(2 * MB)));
+            assert!(old.as_mut().now_or_never().is_none() && new.as_mut().now_or_never().is_none());
+            held.resize(60 * MB);
+            assert!(new.as_mut().now_or_never().is_none() && old.now_or_never().is_some());
+        }
     }
 
     #[tokio::test]
