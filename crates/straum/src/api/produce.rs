@@ -649,11 +649,13 @@ impl PartitionAppend {
 }
 
 /// Lists the records that caused a batch to be rejected, so that clients can resend the others.
+/// Only the first has the reason: no memory is reserved for a response much larger than its request.
 fn record_errors(indexes: Vec<u32>, reason: &str) -> Vec<BatchIndexAndErrorMessage> {
+    let mut reason = Some(reason);
     let error = |index: u32| {
         BatchIndexAndErrorMessage::default()
             .with_batch_index(index.cast_signed())
-            .with_batch_index_error_message(Some(to_wire_string(reason)))
+            .with_batch_index_error_message(reason.take().map(to_wire_string))
     };
     indexes.into_iter().map(error).collect()
 }
