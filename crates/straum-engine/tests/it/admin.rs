@@ -105,6 +105,7 @@ fn check_corrupt(location: &Location, expected: &Contents, is_last_file: bool) -
     assert!(!repaired.has_read_errors);
     repaired.assert_subset_of(expected);
     let is_reported = |log: &str, offset: u64| {
+        let offset = offset.max(expected.starts[log]); // A payload can straddle the start offset.
         let mut losses = report.losses.iter().filter(|(_, offsets)| offsets.contains(&offset));
         losses.any(|(name, _)| journal::is_named(log, name))
     };

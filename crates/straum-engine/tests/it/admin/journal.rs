@@ -350,7 +350,7 @@ pub(super) struct Contents {
     pub(super) metadata: Vec<String>,
     pub(super) has_read_errors: bool,
     /// The offsets before these are deleted.
-    starts: BTreeMap<String, u64>,
+    pub(super) starts: BTreeMap<String, u64>,
 }
 
 impl Contents {
