@@ -157,8 +157,11 @@ impl LoopDisk {
             run_command("mount", &args)?;
             // While a process still holds the aborted file system, mount reuses it, and it rejects
             // writes.
-            File::create(self.mount_point.join("mounted")).map(drop).inspect_err(|_| {
+            File::create(self.mount_point.join("mounted")).map(drop).map_err(|error| {
                 let _ = run_command("umount", &[self.mount_point.as_ref()]);
+                io::Error::other(format!(
+                    "cannot remount the disk, which a container started during the run may be holding: {error}"
+                ))
             })
         })
     }
