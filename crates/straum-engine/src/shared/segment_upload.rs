@@ -222,10 +222,10 @@ mod tests {
     }
 
     impl SlowUploads {
-        fn new(instance: u64) -> Self {
+        fn new(instance: u64, profile: JournalProfile) -> Self {
             let objects = ObjectStorageSettings {
                 object_store: Arc::new(InMemoryObjectStore::default()),
-                profile: JournalProfile::Database,
+                profile,
                 linger_ns: 0,
                 retained_entries: 1 << 16,
                 segment_bytes: 400_000,
@@ -245,7 +245,7 @@ mod tests {
 
         /// Starts a replica, and proposes appends that each fill a segment.
         fn with_appends(count: u64) -> Self {
-            let (mut journal, payload) = (Self::new(1), vec![0; 400_000]);
+            let (mut journal, payload) = (Self::new(1, JournalProfile::Database), vec![0; 400_000]);
             for token in 0..count {
                 let append = Command::Append(Append::new("log", &payload));
                 journal.replica.propose(0, token, &append.into()).unwrap();
@@ -310,8 +310,21 @@ mod tests {
     }
 
     #[test]
+    fn backlog_behind_a_stalled_upload_is_limited_in_a_bucket() {
+        let (mut journal, value) = (SlowUploads::new(1, JournalProfile::Bucket), vec![0; 30_000]);
+        let write = Command::SetRegister { name: "test", value: Some(&value) }.into();
+        let is_rejected = (0..200).any(|token| {
+            let now_ns = token * 100 * MILLISECOND_NS;
+            journal.run(now_ns);
+            journal.replica.propose(now_ns, token, &write).is_err()
+        });
+        assert!(is_rejected);
+        assert_eq!(journal.replica.queued_segments().all, MAX_QUEUED_SEGMENTS);
+    }
+
+    #[test]
     fn replica_that_loses_every_race_still_updates_the_list_and_writes() {
-        let mut journals = [1, 2].map(SlowUploads::new);
+        let mut journals = [1, 2].map(|id| SlowUploads::new(id, JournalProfile::Database));
         let write = || Command::SetRegister { name: "test", value: Some(b"") }.into();
         for journal in &mut journals {
             journal.replica.add_peer(0, Peer(0));

@@ -77,7 +77,26 @@ impl PasswordVerifier {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
+    use crate::metadata::credentials::ScramMechanism;
+
+    #[test]
+    fn check_counts_until_it_ends_although_its_client_has_hung_up() {
+        let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build();
+        let runtime = runtime.unwrap();
+        let _context = runtime.enter();
+        // The check cannot end while this occupies the only thread.
+        let (_release, released) = std::sync::mpsc::channel::<()>();
+        runtime.spawn_blocking(move || released.recv());
+        let verifier = PasswordVerifier::default();
+        let credential = ScramCredential::from_password(ScramMechanism::Sha256, b"secret").unwrap();
+
+        assert_eq!(verifier.verify("alice", credential, b"guess").now_or_never(), None);
+
+        assert_eq!(verifier.permits.available_permits(), MAX_CONCURRENT_CHECKS - 1);
+    }
 
     #[test]
     fn parse_accepts_any_password_byte_but_nul_and_rejects_impersonation() {

@@ -23,10 +23,12 @@ use object_store::path::Path;
 use object_store::{ClientOptions, ObjectStoreExt};
 use straum::metrics::Metrics;
 use straum::storage::Store;
+use straum::storage::bucket::AdminBucket;
 use straum::storage::cluster_storage::ClusterStorage;
 use straum::storage::probe::ProbeError;
 use straum::storage::requests::RetryingClient;
 use straum::storage::ring::Ring;
+use straum_engine::shared::{BlockingObjectStore, ObjectLocation};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -214,6 +216,21 @@ async fn not_found_without_an_error_code_is_not_believed() {
     let (client, path) = (s3.client(), Path::from("object"));
     client.put(&path, "contents".into()).await.unwrap();
     client.get(&path).await.unwrap();
+}
+
+/// The response to a HEAD request has no body, so nothing shows that a 404 is from a proxy.
+#[test]
+fn failed_read_does_not_pass_for_a_lost_object_although_head_finds_none() {
+    let faults = [Fault::Status(403, "AccessDenied"), Fault::ProxyNotFound("")];
+    let s3 = FakeS3::new(move |index| Some(faults[index.min(1)]));
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let store = Store::new(Arc::new(s3.client()), "p".into(), None, runtime.handle().clone());
+    let bucket = AdminBucket(ClusterStorage::in_bucket(store));
+
+    let part = (ObjectLocation::Data { instance: 1, number: 1 }, 0..1);
+    let error = bucket.read(&[part], &mut |_| ()).unwrap_err();
+
+    assert!(error.to_string().contains("AccessDenied"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,6 +9,7 @@ use kafka_protocol::error::ResponseError::{
 };
 use kafka_protocol::messages::ShareFetchResponse;
 use kafka_protocol::messages::share_fetch_request::ForgottenTopic;
+use kafka_protocol::records::RecordBatchDecoder;
 use straum::broker::Broker;
 use straum::protocol::records::put_record;
 use straum_engine::{Append, Command, WriteBatch};
@@ -477,4 +478,25 @@ async fn dead_letters_copy_the_records_that_fit_from_a_batch_of_many_megabytes()
     assert_eq!(a.acknowledge(&[(0, 1, REJECT)]).await, 0);
     let values: Vec<_> = queue.dead_letters().await.into_iter().map(|it| it.value).collect();
     assert_eq!(values, [None, Some("small".into())]);
+}
+
+#[tokio::test]
+async fn dead_letters_from_many_large_batches_take_several_writes() {
+    const ZSTD: i16 = 4;
+    let mut queue = Queue::create(&[in_memory_server()], 0).await;
+    queue.create_dead_letter_topic().await;
+    queue.set(DEAD_LETTER_TOPIC, "dlq.t").await;
+    queue.set("errors.deadletterqueue.copy.record.enable", "true").await;
+    queue.start_maintenance();
+    let records = compressed_batch(ZSTD, &[(1, None, Some(&"x".repeat(9 << 20)))]);
+    for _ in 0..9 {
+        assert_eq!(queue.admin.produce("t", records.clone()).await.error_code, 0);
+    }
+    let mut a = queue.consumer(0, "a").await;
+    assert_eq!(a.poll().await, [(0, 8, 1)]);
+    assert_eq!(a.acknowledge(&[(0, 8, REJECT)]).await, 0);
+    queue.wait_for_lag(0).await;
+    let (_, _, mut written) = queue.admin.fetch("dlq.t", 0).await;
+    let batches = RecordBatchDecoder::decode_all(&mut written).unwrap();
+    assert_eq!(batches.iter().map(|batch| batch.records.len()).collect::<Vec<_>>(), [8, 1]);
 }
