@@ -67,6 +67,10 @@ const FIRST_VERSION_WITH_TOPIC_IDS: i16 = 13;
 /// The maximum number of invalid records that a response lists.
 const MAX_RECORD_ERRORS: usize = 1_000;
 
+/// How many of them have a reason. No memory is reserved for a response that is much larger than
+/// its request.
+const MAX_RECORD_ERROR_REASONS: usize = 10;
+
 /// Kafka's message. The details are in the record errors.
 const INVALID_TIMESTAMP_MESSAGE: &str =
     "One or more records have been rejected due to invalid timestamp";
@@ -337,6 +341,7 @@ fn topic_responses(
         tracing::warn!(%error, "produce request rejected");
     }
     let mut outcomes = written.as_deref().map(<[_]>::iter);
+    let mut reasons_left = MAX_RECORD_ERROR_REASONS;
     let mut partition_response = |partition: PartitionAppend| {
         let offset = partition.admitted.as_ref().map_err(Clone::clone).and_then(|admitted| {
             let outcome = outcomes.as_mut().map_err(|error| PartitionError::from(*error))?.next();
@@ -347,7 +352,7 @@ fn topic_responses(
             }
             Ok(offset)
         });
-        partition.into_response(offset, unresolved)
+        partition.into_response(offset, unresolved, &mut reasons_left)
     };
     let topics = topics.into_iter().map(|((name, id), partitions)| {
         let partitions = partitions.into_iter().map(&mut partition_response).collect();
@@ -615,6 +620,7 @@ impl PartitionAppend {
         self,
         mut offset: Result<u64, PartitionError>,
         unresolved: &UnresolvedBatches,
+        reasons_left: &mut usize,
     ) -> PartitionProduceResponse {
         if let Some(batch) = self.tracked {
             match &offset {
@@ -641,7 +647,7 @@ impl PartitionAppend {
                 response
                     .with_error_code(error.code())
                     .with_base_offset(-1)
-                    .with_record_errors(record_errors(self.invalid_records, &reason))
+                    .with_record_errors(record_errors(self.invalid_records, &reason, reasons_left))
                     .with_error_message((!message.is_empty()).then(|| to_wire_string(message)))
             }
         }
@@ -649,13 +655,19 @@ impl PartitionAppend {
 }
 
 /// Lists the records that caused a batch to be rejected, so that clients can resend the others.
-/// Only the first has the reason: no memory is reserved for a response much larger than its request.
-fn record_errors(indexes: Vec<u32>, reason: &str) -> Vec<BatchIndexAndErrorMessage> {
-    let mut reason = Some(reason);
+/// `reasons_left` counts down from [`MAX_RECORD_ERROR_REASONS`].
+fn record_errors(
+    indexes: Vec<u32>,
+    reason: &str,
+    reasons_left: &mut usize,
+) -> Vec<BatchIndexAndErrorMessage> {
+    let count = indexes.len().min(*reasons_left);
+    *reasons_left -= count;
+    let mut reasons = std::iter::repeat_n(reason, count);
     let error = |index: u32| {
         BatchIndexAndErrorMessage::default()
             .with_batch_index(index.cast_signed())
-            .with_batch_index_error_message(reason.take().map(to_wire_string))
+            .with_batch_index_error_message(reasons.next().map(to_wire_string))
     };
     indexes.into_iter().map(error).collect()
 }
