@@ -111,12 +111,14 @@ impl ConnectionTransactions {
 
     /// Returns the transaction number for `EndTxn`. If no transaction is open, the request is a
     /// retry and refers to the last one. Otherwise, it gets [`NO_TRANSACTION`] unless the client is
-    /// known to have reached the open one. A live client shows that by retrying.
+    /// known to have reached the open one. A live client shows that by retrying. The first
+    /// transaction of an epoch needs no proof, since requests for earlier ones are fenced.
     pub fn number_for_end_txn(&self, engine: &Engine, transactional_id: &str) -> u64 {
         let Some(state) = engine.transaction(transactional_id) else { return NO_TRANSACTION };
         let (number, is_open) = (state.number_for_end_request(), state.started_at_ms.is_some());
+        let is_first = is_open && state.was_committed.is_none();
         self.update(transactional_id, |seen| {
-            let is_known = mem::replace(&mut seen.endable, number) == number;
+            let is_known = mem::replace(&mut seen.endable, number) == number || is_first;
             seen.is_confirmed = is_known;
             seen.next = state.number + u64::from(is_open && is_known);
             if is_known || !is_open { number } else { NO_TRANSACTION }

@@ -439,6 +439,19 @@ async fn producer_that_reconnects_only_between_transactions_never_retries_end_tx
 }
 
 #[tokio::test]
+async fn first_transaction_of_an_epoch_can_be_ended_on_any_connection() {
+    let server = in_memory_server();
+    let mut client = Client::new(&server);
+    client.create_topic("t", 1, &[]).await;
+    for _ in 0..2 {
+        let mut producer = TxnProducer::new(&mut client, "a", 1).await;
+        producer.send(&mut client, "t", "1").await;
+        let ended = Client::new(&server).call(&producer.end_txn_request(true), 4).await;
+        assert_eq!(ended.error_code, 0);
+    }
+}
+
+#[tokio::test]
 async fn reused_sequence_number_of_an_aborted_record_is_not_acknowledged() {
     let mut client = Client::new(&in_memory_server());
     client.create_topic("t", 1, &[]).await;
