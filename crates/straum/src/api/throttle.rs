@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use crate::api::call::{ApiCall, ResponseResult};
 use crate::limits::rate_meters::RateLimit;
 use crate::metadata::client_quotas::{QuotaKind, ResolvedQuota};
+use crate::metadata::clients::CONSOLE_LISTENER;
 use crate::metadata::image::MetadataImage;
 
 /// The burst of byte rates. With Kafka's ten seconds, a producer that runs for half a minute exceeds
@@ -64,7 +65,10 @@ impl<'a> Quota<'a> {
         if time.is_zero() {
             return 0;
         }
-        self.call.context.producer_history.mute.extend(time);
+        // The console's connections last for one call, and no limit counts those that linger.
+        if self.call.context.client.listener != CONSOLE_LISTENER {
+            self.call.context.producer_history.mute.extend(time);
+        }
         self.record_throttle(time);
         to_millis(time)
     }

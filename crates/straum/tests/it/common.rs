@@ -204,6 +204,12 @@ impl Client {
         Self::with_session(server, |client| Session::new(clients::Client { principal, ..client }))
     }
 
+    /// Connects a client as the console does.
+    pub(crate) fn of_console(server: &Arc<ServerState>) -> Self {
+        let listener = clients::CONSOLE_LISTENER;
+        Self::with_session(server, |client| Session::new(clients::Client { listener, ..client }))
+    }
+
     /// Connects a client that must authenticate first.
     pub(crate) fn unauthenticated(server: &Arc<ServerState>) -> Self {
         Self::with_session(server, Session::unauthenticated)

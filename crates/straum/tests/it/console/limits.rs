@@ -18,7 +18,7 @@ use crate::authentication::create_alice;
 use crate::authorization::{ADMIN, ALICE, allow};
 use crate::common::{
     Client, NON_IDEMPOTENT, batch, group_id, in_memory_server, offset_commit_request,
-    server_with_super_user, str_bytes,
+    produce_request, server_with_super_user, str_bytes,
 };
 
 /// Joins a classic group, and assigns itself 20,000 partitions of a topic with a long name.
@@ -101,6 +101,18 @@ async fn calls_fail_instead_of_waiting_for_a_quota() {
     let message = json!({ "topic": "t", "value": value });
     tab.call("produce", message.clone()).await;
     assert_eq!(tab.try_call("produce", &message).await.0, 429);
+}
+
+#[tokio::test]
+async fn throttled_connection_of_the_console_is_not_muted() {
+    let server = in_memory_server();
+    let tab = BrowserTab::open(&server).await;
+    let changes = json!([["producer_byte_rate", 100]]);
+    tab.call("alter-quota", json!({ "entity": { "user": "ANONYMOUS" }, "changes": changes })).await;
+    let mut client = Client::of_console(&server);
+    let records = batch(NON_IDEMPOTENT, &[(1, None, &"v".repeat(100_000))]);
+    assert!(client.call(&produce_request("t", vec![(0, records)]), 9).await.throttle_time_ms > 0);
+    timeout(Duration::from_secs(30), client.create_topic("next", 1, &[])).await.unwrap();
 }
 
 #[tokio::test]
