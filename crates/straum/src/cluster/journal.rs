@@ -102,8 +102,8 @@ pub enum StorageEvent {
     OldObjects(Vec<ObjectLocation>),
     /// A check that the storage still has the applied history has ended.
     HistoryChecked(Result<(), CheckError>),
-    /// A trim of the journal has ended.
-    Trimmed,
+    /// A trim of the journal has ended. It found that these segments exist.
+    Trimmed(Vec<ObjectLocation>),
     /// The broker with this instance id used to accept connections, and has refused one.
     PeerRefused(i32),
 }
@@ -154,6 +154,8 @@ pub struct SharedJournal {
     history_checks: usize,
     /// The segments that existed at startup, until the segment list has been compared with them.
     initial_segments: Option<HashSet<ObjectLocation>>,
+    /// The segments that have been found in the storage, and are probably still listed.
+    stored_segments: HashSet<ObjectLocation>,
     /// Whether missing entries at startup would mean that a newer snapshot is lost, rather than
     /// that they were trimmed just now.
     may_lack_snapshot: bool,
@@ -223,6 +225,7 @@ impl SharedJournal {
             limits,
             history_checked_at_ns: None,
             history_checks: 0,
+            stored_segments: initial_segments.clone(),
             initial_segments: Some(initial_segments),
             failure: None,
         })
@@ -439,7 +442,10 @@ impl SharedJournal {
                     Err(CheckError::Failed(error)) => self.failure = Some(error),
                 }
             }
-            StorageEvent::Trimmed => self.trim_at_ns = now_ns + TRIM_INTERVAL_NS,
+            StorageEvent::Trimmed(segments) => {
+                self.stored_segments.extend(segments);
+                self.trim_at_ns = now_ns + TRIM_INTERVAL_NS;
+            }
             StorageEvent::PeerRefused(id) => self.refusing_peers.push(id),
             // A broker that was paused may not know all references yet.
             StorageEvent::OldObjects(locations) => {
@@ -467,8 +473,11 @@ impl SharedJournal {
         {
             let (store, garbage) =
                 (self.store.clone(), self.replica.find_garbage(now_ns, &candidates));
+            let unconfirmed = self.unconfirmed_segments();
             self.runtime.spawn(async move {
-                if let Err(error) = store.delete_garbage(garbage).await {
+                if history::may_delete_sources(&store, unconfirmed).await
+                    && let Err(error) = store.delete_garbage(garbage).await
+                {
                     tracing::warn!(%error, "garbage collection failed");
                 }
             });
@@ -634,14 +643,25 @@ impl SharedJournal {
     /// Deletes the old entries that a snapshot has replaced.
     fn trim(&mut self) {
         let Some((snapshot, end)) = self.replica.newest_snapshot() else { return };
-        let (journal, events) = (Arc::clone(&self.store.journal), self.event_sender.clone());
+        let (store, events) = (self.store.clone(), self.event_sender.clone());
+        let mut segments = self.unconfirmed_segments();
         self.trim_at_ns = u64::MAX;
         self.runtime.spawn(async move {
-            if let Err(error) = journal.trim(snapshot, end).await {
+            if !history::may_delete_sources(&store, segments.clone()).await {
+                segments.clear();
+            } else if let Err(error) = store.journal.trim(snapshot, end).await {
                 tracing::warn!(%error, "trimming the journal failed");
             }
-            events.send(StorageEvent::Trimmed).ok();
+            events.send(StorageEvent::Trimmed(segments)).ok();
         });
+    }
+
+    /// Returns the listed segments that have not been found in the storage yet.
+    fn unconfirmed_segments(&mut self) -> Vec<ObjectLocation> {
+        let (stored, unconfirmed): (Vec<_>, _) =
+            self.replica.listed_segments().partition(|it| self.stored_segments.contains(it));
+        self.stored_segments = stored.into_iter().collect();
+        unconfirmed
     }
 
     /// Starts a segment rewrite on another thread, to bound the number of segments.

@@ -30,6 +30,8 @@ pub(crate) struct FaultyStore {
     /// Whether every put hangs. Each holds a clone of `hanging_puts` meanwhile.
     pub(crate) hangs_on_put: AtomicBool,
     pub(crate) hanging_puts: Arc<()>,
+    /// Whether every put succeeds without storing anything.
+    pub(crate) loses_puts: AtomicBool,
     /// Whether every put and get fails.
     pub(crate) is_unreachable: AtomicBool,
     /// How far the store's clock lags behind real time.
@@ -67,6 +69,9 @@ impl ObjectStore for FaultyStore {
         if self.hangs_on_put.load(Ordering::Relaxed) {
             let _counted = Arc::clone(&self.hanging_puts);
             std::future::pending::<()>().await;
+        }
+        if self.loses_puts.load(Ordering::Relaxed) {
+            return InMemory::new().put_opts(path, payload, options).await;
         }
         let ignores_precondition = match options.mode {
             PutMode::Create => self.ignores_if_none_match,

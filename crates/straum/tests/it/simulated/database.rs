@@ -435,6 +435,19 @@ fn broker_without_the_bucket_abandons_a_segment_that_a_peer_has_uploaded() {
 }
 
 #[test]
+fn journal_is_not_trimmed_if_the_upload_of_its_segment_was_lost() {
+    for is_lost in [false, true] {
+        let mut scenario = Scenario::new(JournalProfile::Database, None);
+        for port in 1..=3 {
+            scenario.simulation.store(port).loses_puts.store(is_lost, Ordering::Relaxed);
+        }
+        (0..10).for_each(|_| assert_eq!(scenario.produce_mebibyte(), 0));
+        scenario.simulation.advance(Duration::from_secs(15));
+        assert_eq!(scenario.database.model().servers[0].first_position == 0, is_lost);
+    }
+}
+
+#[test]
 fn uploads_that_hang_do_not_pile_up() {
     let mut scenario = Scenario::new(JournalProfile::DatabaseAndBucket, None);
     let store = scenario.simulation.store(1);
