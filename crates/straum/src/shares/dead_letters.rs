@@ -46,7 +46,9 @@ const FULL_BATCH_BYTES: usize = 1 << 20;
 /// An upper bound on a record's size without its content, in bytes.
 const RECORD_OVERHEAD_BYTES: usize = 12;
 
+/// No further write is built while this many are in flight, or this many bytes.
 const MAX_WRITES_IN_FLIGHT: usize = 8;
+const MAX_BYTES_IN_FLIGHT: usize = 2 << 20;
 
 const WARNING_INTERVAL: Duration = Duration::from_mins(1);
 
@@ -121,18 +123,23 @@ pub(super) async fn run(
     while pending.changed().await.is_ok() {
         let (names, mut writes) =
             (Arc::clone(&pending.borrow_and_update()), FuturesUnordered::new());
+        let mut in_flight_bytes = 0;
         for name @ (group, _) in &*names {
             match build_write(broker, name.clone()).await {
                 Ok(Some(batch)) => {
-                    let written = broker.propose(batch);
-                    writes.push(async move { (group, written.await) });
+                    let (size_bytes, written) = (batch.size_bytes(), broker.propose(batch));
+                    in_flight_bytes += size_bytes;
+                    writes.push(async move { (group, size_bytes, written.await) });
                 }
                 result => report(group, result.map(drop)),
             }
             let is_last = names.last().is_some_and(|last| last == name);
-            while (is_last || writes.len() >= MAX_WRITES_IN_FLIGHT)
-                && let Some((group, written)) = writes.next().await
+            while (is_last
+                || writes.len() >= MAX_WRITES_IN_FLIGHT
+                || in_flight_bytes >= MAX_BYTES_IN_FLIGHT)
+                && let Some((group, size_bytes, written)) = writes.next().await
             {
+                in_flight_bytes -= size_bytes;
                 if let Ok([Outcome::RecordsChanged { count, .. }]) = written.as_deref() {
                     metrics.record_share_event(ShareEvent::Archived, (*count).into());
                 }
