@@ -225,6 +225,8 @@ struct Catalog<'a> {
     segments: BTreeMap<SegmentId, Option<SortedSegment>>,
     /// The segments whose trailer was lost and has been reconstructed.
     salvaged: BTreeSet<SegmentId>,
+    /// Those of them whose end position is a guess.
+    open_ended: BTreeSet<SegmentId>,
     damage: Vec<Damage>,
 }
 
@@ -283,8 +285,8 @@ impl<'a> Catalog<'a> {
 
     fn with_id(storage: &'a Storage, listing: &'a Listing, journal_id: JournalId) -> Self {
         let ids = listing.segments.iter().map(|(id, _)| *id).collect();
-        let (segments, salvaged, damage) = Default::default();
-        Self { storage, listing, journal_id, ids, segments, salvaged, damage }
+        let (segments, salvaged, open_ended, damage) = Default::default();
+        Self { storage, listing, journal_id, ids, segments, salvaged, open_ended, damage }
     }
 
     fn report(&mut self, error: impl Into<OpenError>) -> Result<()> {
@@ -307,7 +309,7 @@ impl<'a> Catalog<'a> {
             }
             Err(error) => {
                 self.report(error)?;
-                self.salvage(id).inspect(|_| _ = self.salvaged.insert(id))
+                self.salvage(id)
             }
         };
         self.segments.insert(id, sorted);
@@ -316,7 +318,7 @@ impl<'a> Catalog<'a> {
 
     /// Reconstructs the trailer of a file. A bucket needs no such thing, since its segment list has
     /// a copy of every trailer.
-    fn salvage(&self, (first, generation): SegmentId) -> Option<SortedSegment> {
+    fn salvage(&mut self, id @ (first, generation): SegmentId) -> Option<SortedSegment> {
         let Storage::Directory(files) = self.storage else { return None };
         let starts = self.ids.iter().map(|(first, _)| first).chain(&self.listing.wal_segments);
         let end = *starts.filter(|start| **start > first).min()?;
@@ -324,7 +326,12 @@ impl<'a> Catalog<'a> {
         let mut sorted = SortedSegment::salvage(&file, file.size_bytes().ok()?, end, generation)?;
         sorted.trailer.next_log_id = MAX_OFFSET; // Accept any id in the rows.
         let header = sorted.header;
-        (header.journal_id == self.journal_id && header.first_position == first).then_some(sorted)
+        if header.journal_id != self.journal_id || header.first_position != first {
+            return None;
+        }
+        self.salvaged.insert(id);
+        self.open_ended.extend((!sorted.confirms_end(&file)).then_some(id));
+        Some(sorted)
     }
 
     /// Omits the newest segments if an interrupted copy or repair wrote them, and returns whether
@@ -411,7 +418,8 @@ impl<'a> Catalog<'a> {
             }
             let mut replay = Replay::new(format, state, sorted.end());
             (replay.has_checksum, replay.has_last_version) = (!is_salvaged, !is_salvaged);
-            if !has_producers {
+            replay.findings.has_unknown_losses = self.open_ended.contains(&id);
+            if !has_producers || replay.findings.has_unknown_losses {
                 replay.degrade();
             }
             return Ok((Some(sorted), replay));
@@ -618,7 +626,10 @@ impl<'a> Catalog<'a> {
         }
         state.set_time(segments.first().map_or(0, |newest| newest.trailer.newest_time_ms));
         let start = snapshot.map_or(0, |snapshot| snapshot.trailer.end_position);
-        let mut findings = Findings { has_unknown_losses: !has_all_rows, ..Findings::default() };
+        let is_open_ended =
+            segments.first().is_some_and(|newest| self.open_ended.contains(&segment_id(newest)));
+        let has_unknown_losses = !has_all_rows || is_open_ended;
+        let mut findings = Findings { has_unknown_losses, ..Findings::default() };
         if start < end.position {
             findings.lost_entries.push(start..end.position);
             findings.undecided_logs = state.logs.iter().map(|(_, log)| log.id).collect();

@@ -166,6 +166,20 @@ impl SortedSegment {
         Some(Self { header, trailer })
     }
 
+    /// Returns whether the remains of a [salvaged](Self::salvage) segment's trailer confirm its end
+    /// position. Otherwise, a missing segment may have covered some of those entries.
+    pub(crate) fn confirms_end(&self, file: &impl ReadFile) -> bool {
+        let pos = self.trailer.size_bytes - TRAILER_BYTES as u64;
+        let (end, mut bytes) = (self.trailer.end_position.to_le_bytes(), [0; TRAILER_BYTES]);
+        if file.read_at(pos, &mut bytes[..end.len()]).is_ok() && bytes.starts_with(&end) {
+            return true;
+        }
+        // That field may be the corrupt one.
+        let is_whole = file.read_at(pos, &mut bytes).is_ok();
+        bytes[..end.len()].copy_from_slice(&end);
+        is_whole && SortedTrailer::decode(&bytes, &self.header).is_some()
+    }
+
     /// Like [`read`](Self::read), but for a file that is already open.
     pub(crate) fn read_from(
         file: &impl ReadFile,

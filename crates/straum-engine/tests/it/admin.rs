@@ -18,6 +18,9 @@ use straum_engine::{
 
 use crate::shares;
 
+const TRAILER_BYTES: usize = 96;
+const WAL_HEADER_BYTES: usize = 64;
+
 fn verify(location: &Location) -> Report {
     admin::verify(&location.storage(), &format(), &|_, _| ()).unwrap().report()
 }
@@ -51,7 +54,8 @@ fn harms(
     for length in [rng.usize(..used), bytes.len() - 1] {
         harms.push((format!("truncated to {length}"), Some(bytes[..length].to_vec())));
     }
-    for pos in [rng.usize(..used), rng.usize(..used), rng.usize(used * 3 / 4..used)] {
+    let trailer = used.saturating_sub(TRAILER_BYTES)..used;
+    for pos in [rng.usize(..used), rng.usize(used * 3 / 4..used), rng.usize(trailer)] {
         let mut flipped = bytes.to_vec();
         flipped[pos] ^= 1 << rng.u8(..8);
         harms.push((format!("flipped at {pos}"), Some(flipped)));
@@ -1042,13 +1046,39 @@ fn corrupt_trailer_loses_nothing_although_no_register_has_the_last_version() {
     let (location, mut journal, _) = populate(false, 12, 0);
     journal.write(&[Command::SetRegister { name: "deleted", value: None }]);
     (0..150).for_each(|_| _ = journal.append(&topic_log(1, 0), b"p0"));
+    for from_end in [1, TRAILER_BYTES] {
+        let report = verify(&with_corrupt_trailer(&location, from_end));
+
+        assert_eq!((report.damage.len(), report.has_unknown_losses), (1, false), "{report:?}");
+    }
+}
+
+/// Flips a bit of the newest segment of a directory.
+fn with_corrupt_trailer(location: &Location, from_end: usize) -> Location {
     let mut files = location.files();
     let (_, newest) = files.iter_mut().rfind(|(name, _)| name.contains(".sorted")).unwrap();
-    *newest.last_mut().unwrap() ^= 1;
+    *newest.iter_mut().nth_back(from_end - 1).unwrap() ^= 1;
+    Location::new(false, &files)
+}
 
-    let report = verify(&Location::new(false, &files));
+#[test]
+fn corrupt_trailer_does_not_hide_that_the_next_segment_is_missing() {
+    let (location, mut journal, _) = populate(false, 12, 0);
+    let segments = || location.files().into_keys().filter(|name| name.contains(".sorted")).count();
+    while segments() < 2 {
+        journal.append(&topic_log(1, 0), b"p0");
+    }
+    let mut files = without_newest_segments(&location, 1).files();
+    // The entries that follow could show the gap.
+    let (last_name, mut last) = files.pop_last().unwrap();
+    last[WAL_HEADER_BYTES..].fill(0);
+    files.retain(|name, _| name.contains(".sorted"));
+    files.insert(last_name, last);
+    let damaged = with_corrupt_trailer(&Location::new(false, &files), 1);
 
-    assert_eq!((report.damage.len(), report.has_unknown_losses), (1, false), "{report:?}");
+    assert!(verify(&damaged).has_unknown_losses);
+    let copied = copy(&damaged, &Location::new(true, &Files::new()));
+    assert!(matches!(copied, Err(AdminError::CorruptSource(_))), "{copied:?}");
 }
 
 #[test]
