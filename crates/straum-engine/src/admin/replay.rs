@@ -132,6 +132,15 @@ pub(super) struct Replay<'a> {
     rejected_logs: BTreeSet<u32>,
     /// Likewise, those with an append whose sequence number could not be checked.
     unchecked_logs: BTreeSet<u32>,
+    /// The number of appends of the last entry to each log that is not in `confirmed_logs`.
+    unconfirmed_appends: BTreeMap<u32, usize>,
+    /// Whether the last entry ended a transaction that is not in `confirmed_transactions`.
+    may_lack_control_record: bool,
+    /// The logs whose end an entry has recorded since the last loss, by name checksum.
+    confirmed_logs: BTreeSet<u32>,
+    /// The transactional ids that have ended a transaction since the last loss or rejection. The
+    /// state has all the logs of their next one.
+    confirmed_transactions: BTreeSet<Box<str>>,
     /// The register versions that lost entries assigned.
     lost_versions: Vec<Range<RegisterVersion>>,
     /// The latest register version before the last lost entry.
@@ -168,6 +177,10 @@ impl<'a> Replay<'a> {
             has_rejection: false,
             rejected_logs: BTreeSet::new(),
             unchecked_logs: BTreeSet::new(),
+            unconfirmed_appends: BTreeMap::new(),
+            may_lack_control_record: false,
+            confirmed_logs: BTreeSet::new(),
+            confirmed_transactions: BTreeSet::new(),
             lost_versions: Vec::new(),
             stale_version: 0,
             interrupted: BTreeMap::new(),
@@ -181,6 +194,8 @@ impl<'a> Replay<'a> {
     /// Declares that the state lacks the effects of some entries.
     pub(super) fn degrade(&mut self) {
         (self.is_degraded, self.stale_version) = (true, self.state.last_version);
+        self.confirmed_logs.clear();
+        self.confirmed_transactions.clear();
         self.interrupt_transactions();
     }
 
@@ -354,7 +369,11 @@ impl<'a> Replay<'a> {
             _ => {}
         }
         let doubtful_end = match command {
-            Command::EndTransaction(end) => self.doubtful_end(end.issuer.transactional_id),
+            Command::EndTransaction(end) if self.is_degraded => {
+                let id = end.issuer.transactional_id;
+                self.may_lack_control_record |= self.confirmed_transactions.insert(id.into());
+                self.doubtful_end(id)
+            }
             _ => None,
         };
         let outcome = self.state.apply(command, PayloadLocation::Memory);
@@ -449,14 +468,20 @@ impl<'a> Replay<'a> {
     /// Restores what an append relies on and a lost entry may have provided.
     fn prepare_append(&mut self, append: &Append<'_>) {
         self.ensure_partition(append.log);
-        if let Some(end) = self.unnamed_ends.remove(&log_name_crc(append.log)) {
+        let crc = log_name_crc(append.log);
+        if let Some(end) = self.unnamed_ends.remove(&crc) {
             self.fill(append.log, end);
+        }
+        if self.findings.has_unknown_losses && !self.confirmed_logs.contains(&crc) {
+            *self.unconfirmed_appends.entry(crc).or_default() += 1;
+            self.unchecked_logs.extend(append.producer.map(|_| crc));
         }
         if let (Some(producer), Some(log)) = (append.producer, self.state.logs.get(append.log))
             && self.state.producers.get(&(log.id, producer.id)).is_none()
         {
-            if self.findings.holes.contains_key(&log.id) {
-                self.unchecked_logs.insert(log_name_crc(append.log));
+            let Findings { holes, undecided_logs, .. } = &self.findings;
+            if holes.contains_key(&log.id) || undecided_logs.contains(&log.id) {
+                self.unchecked_logs.insert(crc);
             }
             if producer.first_sequence == 0 {
                 return;
@@ -514,9 +539,13 @@ impl<'a> Replay<'a> {
         for slot in self.state.logs.last_appended().collect::<BTreeSet<_>>() {
             let Some((name, log)) = self.state.logs.get_by_slot(slot) else { continue };
             let crc = log_name_crc(name);
-            // A payload that is accepted only now can make up for one that is rejected only now.
+            // A retry that is accepted only now can make up for a payload that is rejected only now,
+            // for a control record, or for what a lost entry appended. It then displaces others.
+            let may_fall_short = self.has_rejection
+                || self.may_lack_control_record
+                || self.unconfirmed_appends.get(&crc).is_some_and(|count| *count > 1);
             let may_be_swapped = self.is_degraded && self.rejected_logs.contains(&crc)
-                || self.has_rejection && self.unchecked_logs.contains(&crc);
+                || may_fall_short && self.unchecked_logs.contains(&crc);
             let is_confirmed = match effects {
                 Some(_) => !may_be_swapped && recorded.remove(&(crc, log.next_offset())),
                 None => {
@@ -559,7 +588,14 @@ impl<'a> Replay<'a> {
                 self.has_last_version && effects.last_version != self.state.last_version;
             (self.state.last_version, self.has_last_version) = (effects.last_version, true);
         }
-        self.has_rejection = false;
+        if let Some(effects) = effects.filter(|_| self.is_degraded) {
+            self.confirmed_logs.extend(effects.log_ends.iter().map(|(crc, _)| crc));
+        }
+        if self.has_rejection {
+            self.confirmed_transactions.clear();
+        }
+        (self.has_rejection, self.may_lack_control_record) = (false, false);
+        self.unconfirmed_appends.clear();
         self.rejected_logs.clear();
         self.unchecked_logs.clear();
         self.publish();

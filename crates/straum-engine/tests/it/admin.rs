@@ -1014,6 +1014,49 @@ fn retry_does_not_take_the_offset_of_a_payload_that_a_lost_entry_invalidates() {
 }
 
 #[test]
+fn retry_does_not_make_up_for_a_control_record_or_for_the_earlier_of_two_lost_entries() {
+    for is_transaction in [true, false] {
+        let (location, mut journal, _) = populate(true, 12, 0);
+        let (log, other, transactional_id) = (&topic_log(1, 0), &topic_log(2, 1), "x");
+        let producer = journal.engine().transaction(transactional_id).unwrap().producer;
+        let sequence = |id, epoch| Some(ProducerSequence { id, epoch, first_sequence: 0 });
+        let retried =
+            Command::Append(Append { producer: sequence(77, 0), ..Append::new(log, b"p0 once") });
+        let transactional = |log| {
+            let (producer, append) =
+                (sequence(producer.id, producer.epoch), Append::new(log, b"d\x01"));
+            Command::Append(Append { producer, transaction: Some(0), ..append })
+        };
+        let lost = Command::SetRegister { name: "LOST", value: None };
+        let mut next = vec![Command::Append(Append::new(log, b"p0 displaced")), retried];
+        if is_transaction {
+            journal.write(&[retried, transactional(other)]);
+            journal.write(&[transactional(log), lost]);
+            let commit = TransactionEnd {
+                issuer: TransactionalProducer { transactional_id, producer, transaction: 0 },
+                is_commit: true,
+                bumps_epoch: true,
+                new_producer_id: 9,
+                control_record: b"c\x01",
+            };
+            next.insert(0, Command::EndTransaction(commit));
+        } else {
+            journal.write(&[retried, lost]);
+            journal.write(&[lost]);
+        }
+        journal.write(&next);
+        journal.append(log, b"p0");
+        let mut files = location.files();
+        files.retain(|_, bytes| !bytes.windows(4).any(|window| window == b"LOST"));
+        let damaged = Location::new(true, &files);
+
+        repair(&damaged);
+
+        damaged.start(false).unwrap().contents().assert_subset_of(&journal.contents());
+    }
+}
+
+#[test]
 fn missing_segment_adds_nothing_to_what_a_corrupt_copied_one_loses() {
     let (source, mut journal, _) = populate(false, 12, 0);
     let log = &topic_log(1, 0);
