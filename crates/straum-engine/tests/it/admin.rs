@@ -121,7 +121,10 @@ fn check_corrupt(location: &Location, expected: &Contents, is_last_file: bool) -
             let is_lost = !repaired.payloads.contains_key(key);
             assert_eq!(is_lost, is_reported(log, *offset), "{key:?} in {report:?}");
             let is_hidden = expected.committed.contains(key) && !repaired.committed.contains(key);
-            assert!(is_lost || !is_hidden, "{key:?} is hidden: {report:?}");
+            // A transaction that a lost entry had ended stays open until it times out.
+            let is_delayed = !report.lost_entries.is_empty()
+                && journal.engine().bounds(log).is_some_and(|it| it.last_stable_offset <= *offset);
+            assert!(is_lost || !is_hidden || is_delayed, "{key:?} is hidden: {report:?}");
         }
     }
     if report.lost_entries.is_empty() && !report.has_unknown_losses {
@@ -220,6 +223,24 @@ fn campaign_with_several_corrupt_files() {
             }
             println!("checking");
             check_corrupt(&Location::new(is_bucket, &files), &expected, false);
+        }
+    }
+}
+
+#[test]
+fn campaign_with_retries_and_lost_entries() {
+    let seeds: u64 = std::env::var("STRAUM_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
+    for seed in 0..10 * seeds {
+        let (location, mut journal, mut workload) = populate(true, seed, 0);
+        workload.run_with_retries(&mut journal, 12);
+        let (expected, intact) = (journal.contents(), location.files());
+        let entries: Vec<_> = intact.keys().filter(|name| name.starts_with("entry/")).collect();
+        let entries = &entries[entries.len() - 14..entries.len() - 2];
+        for lost in entries.windows(1).chain(entries.windows(2)) {
+            println!("seed {seed}: {lost:?}");
+            let mut files = intact.clone();
+            files.retain(|name, _| !lost.contains(&name));
+            check_corrupt(&Location::new(true, &files), &expected, false);
         }
     }
 }

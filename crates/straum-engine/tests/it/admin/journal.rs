@@ -604,6 +604,58 @@ impl Workload {
         appended_bytes
     }
 
+    /// Writes entries that mix appends, retries and transaction ends on two logs. Every payload has
+    /// one record, so that the mistakes of a replay can cancel out.
+    pub(super) fn run_with_retries(&mut self, journal: &mut Journal, entries: u8) {
+        let logs = [topic_log(1, 0), topic_log(2, 1)];
+        let ends = [[*b"a\x01", *b"c\x01"], [*b"a\x02", *b"c\x02"]];
+        let mut sent = Vec::new();
+        for entry in 0..entries {
+            let mut batch = WriteBatch::default();
+            for index in 0..self.rng.u8(1..5) {
+                let (log, kind) = (&logs[self.rng.usize(..2)], self.rng.usize(..4));
+                let producer = match TRANSACTIONAL_IDS.get(kind) {
+                    Some(id) => Some(journal.engine().transaction(id).unwrap().producer),
+                    None => (kind == 2).then_some(ProducerEpoch { id: 3, epoch: 0 }),
+                };
+                if let Some(producer) = producer.filter(|_| kind < 2 && self.rng.u8(..3) == 0) {
+                    let (transactional_id, is_commit) = (TRANSACTIONAL_IDS[kind], self.rng.bool());
+                    batch.push(&Command::EndTransaction(TransactionEnd {
+                        issuer: TransactionalProducer {
+                            transactional_id,
+                            producer,
+                            transaction: 0,
+                        },
+                        is_commit,
+                        bumps_epoch: true,
+                        new_producer_id: 9,
+                        control_record: &ends[kind][usize::from(is_commit)],
+                    }));
+                    continue;
+                }
+                let is_retry = sent.len() > 5 && self.rng.u8(..3) == 0;
+                if !is_retry {
+                    let sequence = producer.map(|ProducerEpoch { id, epoch }| {
+                        let next = self.sequences.entry(((id, epoch), log.clone())).or_default();
+                        *next += 1;
+                        ProducerSequence { id, epoch, first_sequence: *next - 1 }
+                    });
+                    let id = producer.map_or(0, |producer| u8::try_from(producer.id).unwrap());
+                    let payload = [if kind < 2 { b'd' } else { b'p' }, id, entry, index];
+                    sent.push((log, payload, sequence, (kind < 2).then_some(0)));
+                }
+                let age = if is_retry { self.rng.usize(..5) } else { 0 };
+                let (log, payload, producer, transaction) = sent[sent.len() - 1 - age];
+                let append = Append { has_predecessor: true, ..Append::new(log, &payload) };
+                batch.push(&Command::Append(Append { producer, transaction, ..append }));
+            }
+            journal.write(&batch.commands().collect::<Vec<_>>());
+        }
+        for id in TRANSACTIONAL_IDS {
+            Self::end_transaction(journal, id, self.rng.bool());
+        }
+    }
+
     fn random_log(&mut self) -> String {
         topic_log(self.rng.u8(1..=if self.entries > 25 { 3 } else { 2 }), self.rng.u32(..2))
     }
