@@ -323,6 +323,7 @@ async fn pause_beyond_trim(edits: Edits) {
     other.produce("meanwhile").await;
     other.fill(9).await;
     server.trim_beyond(position).await;
+    drop(other); // It would send the paused broker the trimmed entries.
 
     proxy.release();
     proxy.wait_for_outcome().await;
@@ -377,7 +378,11 @@ async fn lose_unconfirmed_object(edits: Edits) {
     standby.promote().await;
 
     broker.produce("after").await;
-    standby.wait_until("snapshot_position IS NOT NULL FROM straum.cluster").await;
+    wait_for("a trim", async || {
+        broker.log().contains("a segment is missing")
+            || standby.number("SELECT count(snapshot_position) FROM straum.cluster").await > 0
+    })
+    .await;
     let (code, output) = run_command(&["storage", "verify", &standby.url()]);
     assert_eq!(code, 0, "a reference without its object: {output}");
     let restarted = Broker::start(&[&standby.url()]).await;
