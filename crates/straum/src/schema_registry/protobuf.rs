@@ -185,6 +185,13 @@ impl Budget {
             let kind = descriptor.and_then(|descriptor| field_kind(descriptor, number));
             let mut value = read_value(wire_type, input).ok_or(PayloadError::Mismatch)?;
             let child = kind.as_ref().and_then(Kind::as_message);
+            // The decoder reads a length for a map entry, whatever the wire type. It would then see
+            // other fields than those that are measured here.
+            if wire_type != WireType::LengthDelimited
+                && child.is_some_and(MessageDescriptor::is_map_entry)
+            {
+                return Err(PayloadError::Mismatch);
+            }
             match (wire_type, &kind) {
                 (WireType::EndGroup, _) if depth > 0 => break,
                 (WireType::StartGroup, _) => self.charge_message(child, input, depth + 1)?,

@@ -207,6 +207,18 @@ fn hostile_protobuf_is_refused() {
 }
 
 #[test]
+fn protobuf_map_with_a_wrong_wire_type_cannot_hide_fields_from_the_budget() {
+    let registry =
+        FakeRegistry::protobuf("message A { map<int32, int32> a = 1; repeated A b = 2; }");
+    let hidden = [0x12, 0].repeat(100_000);
+    // As a fixed32, field 1 covers the next four bytes, and an unknown field covers the rest. As a
+    // map entry, it is empty, and an unknown field covers only the header of that one.
+    let header = [vec![0x7a], varint(hidden.len() as u64)].concat();
+    let payload = [vec![0, 0x0d, 0, 0x7a, 0x84, 0], header, hidden].concat();
+    assert_eq!(registry.decode(&payload), Err(DecodeError::Mismatch(1)));
+}
+
+#[test]
 fn defaults_options_and_built_in_imports_are_not_evaluated() {
     let field =
         json!({ "name": "a", "type": { "type": "string", "logicalType": "uuid" }, "default": 1 });
