@@ -134,13 +134,16 @@ pub(super) struct Replay<'a> {
     unchecked_logs: BTreeSet<u32>,
     /// The number of appends of the last entry to each log that is not in `confirmed_logs`.
     unconfirmed_appends: BTreeMap<u32, usize>,
-    /// Whether the last entry ended a transaction that is not in `confirmed_transactions`.
-    may_lack_control_record: bool,
+    /// How many transactions the last entry ended that are not in `confirmed_transactions`. Each
+    /// may lack a control record.
+    unconfirmed_ends: usize,
     /// The logs whose end an entry has recorded since the last loss, by name checksum.
     confirmed_logs: BTreeSet<u32>,
     /// The transactional ids that have ended a transaction since the last loss or rejection. The
     /// state has all the logs of their next one.
     confirmed_transactions: BTreeSet<Box<str>>,
+    /// The logs whose producer state was dropped, because it may have been wrong.
+    logs_without_producers: BTreeSet<LogId>,
     /// The register versions that lost entries assigned.
     lost_versions: Vec<Range<RegisterVersion>>,
     /// The latest register version before the last lost entry.
@@ -178,9 +181,10 @@ impl<'a> Replay<'a> {
             rejected_logs: BTreeSet::new(),
             unchecked_logs: BTreeSet::new(),
             unconfirmed_appends: BTreeMap::new(),
-            may_lack_control_record: false,
+            unconfirmed_ends: 0,
             confirmed_logs: BTreeSet::new(),
             confirmed_transactions: BTreeSet::new(),
+            logs_without_producers: BTreeSet::new(),
             lost_versions: Vec::new(),
             stale_version: 0,
             interrupted: BTreeMap::new(),
@@ -371,7 +375,7 @@ impl<'a> Replay<'a> {
         let doubtful_end = match command {
             Command::EndTransaction(end) if self.is_degraded => {
                 let id = end.issuer.transactional_id;
-                self.may_lack_control_record |= self.confirmed_transactions.insert(id.into());
+                self.unconfirmed_ends += usize::from(self.confirmed_transactions.insert(id.into()));
                 self.doubtful_end(id)
             }
             _ => None,
@@ -479,8 +483,9 @@ impl<'a> Replay<'a> {
         if let (Some(producer), Some(log)) = (append.producer, self.state.logs.get(append.log))
             && self.state.producers.get(&(log.id, producer.id)).is_none()
         {
-            let Findings { holes, undecided_logs, .. } = &self.findings;
-            if holes.contains_key(&log.id) || undecided_logs.contains(&log.id) {
+            if self.logs_without_producers.contains(&log.id)
+                || self.findings.undecided_logs.contains(&log.id)
+            {
                 self.unchecked_logs.insert(crc);
             }
             if producer.first_sequence == 0 {
@@ -527,6 +532,21 @@ impl<'a> Replay<'a> {
         self.state.last_version = last_version;
     }
 
+    /// Returns whether the last entry may have put payloads at other offsets than originally, even
+    /// if the log ends as recorded. A retried append or transaction end that is accepted only now
+    /// can make up for a payload that is rejected only now, for a control record, or for what a
+    /// lost entry appended.
+    fn may_be_swapped(&self, id: LogId, crc: u32) -> bool {
+        let appends = self.unconfirmed_appends.get(&crc).copied().unwrap_or(0);
+        let may_have_retry = self.unchecked_logs.contains(&crc)
+            || self.doubtful_ends.iter().any(|end| end.logs.contains(&id));
+        // The retry is one of these appends and ends, unless it is an append to a confirmed log.
+        let is_retry_counted = appends > 0 || !self.unchecked_logs.contains(&crc);
+        let may_fall_short =
+            self.has_rejection || appends + self.unconfirmed_ends > usize::from(is_retry_counted);
+        self.is_degraded && self.rejected_logs.contains(&crc) || may_have_retry && may_fall_short
+    }
+
     /// Compares the logs with the recorded effects of the last entry, and makes them agree.
     fn settle(&mut self, effects: Option<&EntryEffects>) {
         let mut recorded: BTreeSet<_> =
@@ -539,13 +559,7 @@ impl<'a> Replay<'a> {
         for slot in self.state.logs.last_appended().collect::<BTreeSet<_>>() {
             let Some((name, log)) = self.state.logs.get_by_slot(slot) else { continue };
             let crc = log_name_crc(name);
-            // A retry that is accepted only now can make up for a payload that is rejected only now,
-            // for a control record, or for what a lost entry appended. It then displaces others.
-            let may_fall_short = self.has_rejection
-                || self.may_lack_control_record
-                || self.unconfirmed_appends.get(&crc).is_some_and(|count| *count > 1);
-            let may_be_swapped = self.is_degraded && self.rejected_logs.contains(&crc)
-                || may_fall_short && self.unchecked_logs.contains(&crc);
+            let may_be_swapped = self.may_be_swapped(log.id, crc);
             let is_confirmed = match effects {
                 Some(_) => !may_be_swapped && recorded.remove(&(crc, log.next_offset())),
                 None => {
@@ -566,6 +580,8 @@ impl<'a> Replay<'a> {
         for (name, end) in discarded {
             if let Some(log) = self.state.logs.get_mut(&name) {
                 log.rewind(log.high_watermark);
+                let id = log.id;
+                self.forget_producers(id);
             }
             if effects.is_none() || name.ends_with(ABORTED_INDEX_SUFFIX) {
                 self.fill(&name, end);
@@ -594,7 +610,7 @@ impl<'a> Replay<'a> {
         if self.has_rejection {
             self.confirmed_transactions.clear();
         }
-        (self.has_rejection, self.may_lack_control_record) = (false, false);
+        (self.has_rejection, self.unconfirmed_ends) = (false, 0);
         self.unconfirmed_appends.clear();
         self.rejected_logs.clear();
         self.unchecked_logs.clear();
@@ -635,6 +651,11 @@ impl<'a> Replay<'a> {
         }
         let Some(id) = self.state.logs.get(name).map(|log| log.id) else { return };
         self.findings.add_hole(id, hole);
+        self.forget_producers(id);
+    }
+
+    fn forget_producers(&mut self, id: LogId) {
+        self.logs_without_producers.insert(id);
         let producers = self.state.producers.range((id, 0)..=(id, u64::MAX));
         for key in producers.map(|(key, _)| *key).collect::<Vec<_>>() {
             self.state.remove_producer(key);

@@ -1078,6 +1078,61 @@ fn retry_does_not_make_up_for_a_control_record_or_for_the_earlier_of_two_lost_en
 }
 
 #[test]
+fn append_that_only_the_replay_accepts_does_not_stay_in_its_producers_state() {
+    let (location, mut journal, _) = populate(true, 12, 0);
+    let log = &topic_log(1, 0);
+    let append = |first_sequence| {
+        let producer = Some(ProducerSequence { id: 77, epoch: 0, first_sequence });
+        Command::Append(Append { producer, ..Append::new(log, b"p0") })
+    };
+    journal.write(&[append(0)]);
+    journal.append(log, b"p0 LOST");
+    assert_eq!(journal.write(&[append(2)])[0].offset(), None);
+    journal.append(log, b"p0");
+    let damaged = destroy(&location, "entry/", b"LOST");
+
+    repair(&damaged);
+
+    let outcomes = damaged.start(false).unwrap().write(&[append(1), append(2)]);
+    assert_eq!(outcomes, [Outcome::Appended(3), Outcome::Appended(4)]);
+}
+
+#[test]
+fn repeated_commit_does_not_make_up_for_another_transactions_control_record() {
+    let (location, mut journal, _) = populate(true, 12, 0);
+    let log = &topic_log(1, 0);
+    let transactions = [("x", b"d\x01", b"c\x01"), ("y", b"d\x02", b"c\x02")];
+    let [(x_append, x_commit), (y_append, y_commit)] =
+        transactions.map(|(transactional_id, payload, control_record)| {
+            let producer = journal.engine().transaction(transactional_id).unwrap().producer;
+            let sequence =
+                ProducerSequence { id: producer.id, epoch: producer.epoch, first_sequence: 0 };
+            let append = Append {
+                producer: Some(sequence),
+                transaction: Some(0),
+                ..Append::new(log, payload)
+            };
+            let commit = TransactionEnd {
+                issuer: TransactionalProducer { transactional_id, producer, transaction: 0 },
+                is_commit: true,
+                bumps_epoch: true,
+                new_producer_id: 9,
+                control_record,
+            };
+            (Command::Append(append), Command::EndTransaction(commit))
+        });
+    journal.write(&[x_append]);
+    journal.write(&[x_commit, y_append, Command::SetRegister { name: "LOST", value: None }]);
+    journal.write(&[y_commit, Command::Append(Append::new(log, b"p0 displaced")), x_commit]);
+    journal.append(log, b"p0");
+    let damaged = destroy(&location, "entry/", b"LOST");
+
+    repair(&damaged);
+
+    damaged.start(false).unwrap().contents().assert_subset_of(&journal.contents());
+}
+
+#[test]
 fn missing_segment_adds_nothing_to_what_a_corrupt_copied_one_loses() {
     let (source, mut journal, _) = populate(false, 12, 0);
     let log = &topic_log(1, 0);
