@@ -55,7 +55,9 @@ fn harms(
         harms.push((format!("truncated to {length}"), Some(bytes[..length].to_vec())));
     }
     let trailer = used.saturating_sub(TRAILER_BYTES)..used;
-    for pos in [rng.usize(..used), rng.usize(used * 3 / 4..used), rng.usize(trailer)] {
+    for pos in
+        [rng.usize(..used), rng.usize(..used), rng.usize(used * 3 / 4..used), rng.usize(trailer)]
+    {
         let mut flipped = bytes.to_vec();
         flipped[pos] ^= 1 << rng.u8(..8);
         harms.push((format!("flipped at {pos}"), Some(flipped)));
@@ -78,8 +80,14 @@ enum Verdict {
     RepairedWithUnknownLoss,
 }
 
-/// Checks everything that is promised about a corrupt journal.
-fn check_corrupt(location: &Location, expected: &Contents, is_last_file: bool) -> Verdict {
+/// Checks everything that is promised about a corrupt journal. With `may_stay_open`, a
+/// transaction that a lost entry had ended may hide later records, as it does until it times out.
+fn check_corrupt(
+    location: &Location,
+    expected: &Contents,
+    is_last_file: bool,
+    may_stay_open: bool,
+) -> Verdict {
     let (before, report) = (location.files(), verify(location));
     assert!(location.files() == before, "verifying has modified the storage");
     let trial = Location::new(location.is_bucket(), &before);
@@ -121,8 +129,8 @@ fn check_corrupt(location: &Location, expected: &Contents, is_last_file: bool) -
             let is_lost = !repaired.payloads.contains_key(key);
             assert_eq!(is_lost, is_reported(log, *offset), "{key:?} in {report:?}");
             let is_hidden = expected.committed.contains(key) && !repaired.committed.contains(key);
-            // A transaction that a lost entry had ended stays open until it times out.
-            let is_delayed = !report.lost_entries.is_empty()
+            let is_delayed = may_stay_open
+                && !report.lost_entries.is_empty()
                 && journal.engine().bounds(log).is_some_and(|it| it.last_stable_offset <= *offset);
             assert!(is_lost || !is_hidden || is_delayed, "{key:?} is hidden: {report:?}");
         }
@@ -172,8 +180,12 @@ fn run_campaign(is_bucket: bool) {
                     Some(harmed) => files.insert(name.clone(), harmed),
                     None => files.remove(name),
                 };
-                let verdict =
-                    check_corrupt(&Location::new(is_bucket, &files), &expected, name == last_file);
+                let verdict = check_corrupt(
+                    &Location::new(is_bucket, &files),
+                    &expected,
+                    name == last_file,
+                    false,
+                );
                 *verdicts.entry(verdict).or_insert(0) += 1;
             }
         }
@@ -222,7 +234,7 @@ fn campaign_with_several_corrupt_files() {
                 }
             }
             println!("checking");
-            check_corrupt(&Location::new(is_bucket, &files), &expected, false);
+            check_corrupt(&Location::new(is_bucket, &files), &expected, false, false);
         }
     }
 }
@@ -240,7 +252,7 @@ fn campaign_with_retries_and_lost_entries() {
             println!("seed {seed}: {lost:?}");
             let mut files = intact.clone();
             files.retain(|name, _| !lost.contains(&name));
-            check_corrupt(&Location::new(true, &files), &expected, false);
+            check_corrupt(&Location::new(true, &files), &expected, false, true);
         }
     }
 }
@@ -850,12 +862,12 @@ fn lost_compaction_does_not_cost_the_records_that_it_has_kept() {
         engine.sync(system::now()).unwrap();
     }
     journal.append(log, b"p0");
-    let damaged = destroy(&location, ".wal", b"COMPACT");
-    assert_eq!(verify(&damaged).losses, []);
+    let corrupt = destroy(&location, ".wal", b"COMPACT");
+    assert_eq!(verify(&corrupt).losses, []);
 
-    repair(&damaged);
+    repair(&corrupt);
 
-    assert!(damaged.start(false).unwrap().contents().records().eq(journal.contents().records()));
+    assert!(corrupt.start(false).unwrap().contents().records().eq(journal.contents().records()));
 }
 
 #[test]
@@ -1027,11 +1039,11 @@ fn retry_does_not_take_the_offset_of_a_payload_that_a_lost_entry_invalidates() {
     journal.write(&[idempotent, transactional(second, b"d\x01 second")]);
     journal.write(&[commit(second)]);
     journal.append(log, b"p0");
-    let damaged = destroy(&location, "entry/", b"LOST");
+    let corrupt = destroy(&location, "entry/", b"LOST");
 
-    repair(&damaged);
+    repair(&corrupt);
 
-    damaged.start(false).unwrap().contents().assert_subset_of(&journal.contents());
+    corrupt.start(false).unwrap().contents().assert_subset_of(&journal.contents());
 }
 
 #[test]
@@ -1069,11 +1081,11 @@ fn retry_does_not_make_up_for_a_control_record_or_for_the_earlier_of_two_lost_en
         journal.append(log, b"p0");
         let mut files = location.files();
         files.retain(|_, bytes| !bytes.windows(4).any(|window| window == b"LOST"));
-        let damaged = Location::new(true, &files);
+        let corrupt = Location::new(true, &files);
 
-        repair(&damaged);
+        repair(&corrupt);
 
-        damaged.start(false).unwrap().contents().assert_subset_of(&journal.contents());
+        corrupt.start(false).unwrap().contents().assert_subset_of(&journal.contents());
     }
 }
 
@@ -1089,11 +1101,11 @@ fn append_that_only_the_replay_accepts_does_not_stay_in_its_producers_state() {
     journal.append(log, b"p0 LOST");
     assert_eq!(journal.write(&[append(2)])[0].offset(), None);
     journal.append(log, b"p0");
-    let damaged = destroy(&location, "entry/", b"LOST");
+    let corrupt = destroy(&location, "entry/", b"LOST");
 
-    repair(&damaged);
+    repair(&corrupt);
 
-    let outcomes = damaged.start(false).unwrap().write(&[append(1), append(2)]);
+    let outcomes = corrupt.start(false).unwrap().write(&[append(1), append(2)]);
     assert_eq!(outcomes, [Outcome::Appended(3), Outcome::Appended(4)]);
 }
 
@@ -1125,11 +1137,11 @@ fn repeated_commit_does_not_make_up_for_another_transactions_control_record() {
     journal.write(&[x_commit, y_append, Command::SetRegister { name: "LOST", value: None }]);
     journal.write(&[y_commit, Command::Append(Append::new(log, b"p0 displaced")), x_commit]);
     journal.append(log, b"p0");
-    let damaged = destroy(&location, "entry/", b"LOST");
+    let corrupt = destroy(&location, "entry/", b"LOST");
 
-    repair(&damaged);
+    repair(&corrupt);
 
-    damaged.start(false).unwrap().contents().assert_subset_of(&journal.contents());
+    corrupt.start(false).unwrap().contents().assert_subset_of(&journal.contents());
 }
 
 #[test]
@@ -1193,10 +1205,10 @@ fn corrupt_trailer_does_not_hide_that_the_next_segment_is_missing() {
     last[WAL_HEADER_BYTES..].fill(0);
     files.retain(|name, _| name.contains(".sorted"));
     files.insert(last_name, last);
-    let damaged = with_corrupt_trailer(&Location::new(false, &files), 1);
+    let corrupt = with_corrupt_trailer(&Location::new(false, &files), 1);
 
-    assert!(verify(&damaged).has_unknown_losses);
-    let copied = copy(&damaged, &Location::new(true, &Files::new()));
+    assert!(verify(&corrupt).has_unknown_losses);
+    let copied = copy(&corrupt, &Location::new(true, &Files::new()));
     assert!(matches!(copied, Err(AdminError::CorruptSource(_))), "{copied:?}");
 }
 

@@ -246,8 +246,12 @@ async fn out_of_range_timestamp_is_rejected_and_error_names_both_times() {
     let (after, before) = ("message.timestamp.after.max.ms", "message.timestamp.before.max.ms");
     client.create_topic("default", 1, &[]).await;
     client.create_topic("day", 1, &[(after, "86400000"), (before, "3600000")]).await;
-    let batch_at =
-        |time| batch(NON_IDEMPOTENT, &[&[(now, None, "a")][..], &[(time, None, "b"); 11]].concat());
+    let batch_at = |time| {
+        batch(
+            NON_IDEMPOTENT,
+            &[&[(now, None, "a")][..], &[(time, None, "b"); 11], &[(now, None, "c")]].concat(),
+        )
+    };
     let cases = [
         ("default", now + hour / 2, None),
         ("default", now + 3 * hour, Some(after)),
@@ -266,7 +270,7 @@ async fn out_of_range_timestamp_is_rejected_and_error_names_both_times() {
         };
         assert_eq!(produced.error_code, ResponseError::InvalidTimestamp.code(), "{topic} {time}");
         let [.., error, last] = &produced.record_errors[..] else { panic!("{produced:?}") };
-        assert_eq!((produced.record_errors.len(), last.batch_index), (11, 11));
+        assert!(produced.record_errors.iter().map(|it| it.batch_index).eq(1..=11), "{produced:?}");
         assert_eq!(last.batch_index_error_message, None, "the response must stay small");
         let message = error.batch_index_error_message.as_deref().unwrap();
         assert!(message.contains(&time.to_string()) && message.contains(config), "{message}");
