@@ -462,14 +462,20 @@ fn rejected_and_exhausted_records_get_one_dead_letter_each() {
     });
 }
 
-#[tokio::test]
-async fn dead_letters_copy_the_records_that_fit_from_a_batch_of_many_megabytes() {
-    const ZSTD: i16 = 4;
+const ZSTD: i16 = 4;
+
+async fn queue_that_copies_dead_letters() -> Queue {
     let mut queue = Queue::create(&[in_memory_server()], 0).await;
     queue.create_dead_letter_topic().await;
     queue.set(DEAD_LETTER_TOPIC, "dlq.t").await;
     queue.set("errors.deadletterqueue.copy.record.enable", "true").await;
     queue.start_maintenance();
+    queue
+}
+
+#[tokio::test]
+async fn dead_letters_copy_the_records_that_fit_from_a_batch_of_many_megabytes() {
+    let mut queue = queue_that_copies_dead_letters().await;
     let large = "x".repeat(9 << 20);
     let records = compressed_batch(ZSTD, &[(1, None, Some(&large)), (1, None, Some("small"))]);
     assert_eq!(queue.admin.produce("t", records).await.error_code, 0);
@@ -482,12 +488,7 @@ async fn dead_letters_copy_the_records_that_fit_from_a_batch_of_many_megabytes()
 
 #[tokio::test]
 async fn dead_letters_from_many_large_batches_take_several_writes() {
-    const ZSTD: i16 = 4;
-    let mut queue = Queue::create(&[in_memory_server()], 0).await;
-    queue.create_dead_letter_topic().await;
-    queue.set(DEAD_LETTER_TOPIC, "dlq.t").await;
-    queue.set("errors.deadletterqueue.copy.record.enable", "true").await;
-    queue.start_maintenance();
+    let mut queue = queue_that_copies_dead_letters().await;
     let records = compressed_batch(ZSTD, &[(1, None, Some(&"x".repeat(9 << 20)))]);
     for _ in 0..9 {
         assert_eq!(queue.admin.produce("t", records.clone()).await.error_code, 0);
