@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! predecessor = checksum (4)  length  effects?
-//! effects     = last-version  (name-crc (4)  next-offset)*
+//! effects     = last-version  (name-crc (4)  next-offset  append-checksum)*
 //! ```
 //!
 //! Numbers without a width are varints. Offsets are assigned when an entry is applied, so losing an
@@ -46,21 +46,32 @@ impl<'a> Predecessor<'a> {
 pub(crate) struct EntryEffects {
     /// The latest register version.
     pub(crate) last_version: u64,
-    /// The [name checksum](log_name_crc) and next offset of every log that grew, and possibly of
-    /// some others.
-    pub(crate) log_ends: Vec<(u32, Offset)>,
+    /// The end of every log that grew, and possibly of some others.
+    pub(crate) log_ends: Vec<LogEnd>,
+}
+
+/// The end of a log after an entry. If a replay of the entry arrives at an equal one, it has put the
+/// same payloads at the same offsets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LogEnd {
+    /// See [`log_name_crc`].
+    pub(crate) name_crc: u32,
+    pub(crate) next_offset: Offset,
+    /// See [`extend_append_checksum`]. 0 if the entry made no conditional append to the log.
+    pub(crate) append_checksum: u32,
 }
 
 impl EntryEffects {
-    pub(crate) fn encode<'a>(
+    pub(crate) fn encode(
         last_version: u64,
-        log_ends: impl Iterator<Item = (&'a str, Offset)>,
+        log_ends: impl Iterator<Item = LogEnd>,
         out: &mut Vec<u8>,
     ) {
         put_varint(last_version, out);
-        for (name, next_offset) in log_ends {
-            out.extend_from_slice(&log_name_crc(name).to_le_bytes());
-            put_varint(next_offset, out);
+        for end in log_ends {
+            out.extend_from_slice(&end.name_crc.to_le_bytes());
+            put_varint(end.next_offset, out);
+            put_varint(end.append_checksum.into(), out);
         }
     }
 
@@ -68,7 +79,11 @@ impl EntryEffects {
         let mut reader = ByteReader(bytes);
         let mut effects = Self { last_version: reader.varint()?, log_ends: Vec::new() };
         while !reader.is_empty() {
-            effects.log_ends.push((reader.u32()?, reader.varint()?));
+            effects.log_ends.push(LogEnd {
+                name_crc: reader.u32()?,
+                next_offset: reader.varint()?,
+                append_checksum: reader.varint()?.try_into().ok()?,
+            });
         }
         Some(effects)
     }
@@ -80,6 +95,18 @@ pub(crate) fn log_name_crc(name: &str) -> u32 {
     crc32fast::hash(name.as_bytes())
 }
 
+/// Adds a conditional append to the checksum of those that an entry has made to a log.
+///
+/// An append is conditional if the state decides whether it happens: a producer's payload, a control
+/// record, or dead letters. The first 64 bytes identify the payload, since they hold the header of a
+/// Kafka record batch, with its CRC, or a whole payload pointer.
+pub(crate) fn extend_append_checksum(checksum: u32, offset: Offset, payload: &[u8]) -> u32 {
+    let mut hasher = crc32fast::Hasher::new_with_initial(checksum);
+    hasher.update(&offset.to_le_bytes());
+    hasher.update(payload.get(..64).unwrap_or(payload));
+    hasher.finalize()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -87,16 +114,18 @@ mod tests {
     #[test]
     fn predecessor_round_trips_and_rejects_truncation() {
         let (mut effects, mut bytes) = (Vec::new(), Vec::new());
-        EntryEffects::encode(7, [("123456789", 300)].into_iter(), &mut effects);
+        let end =
+            LogEnd { name_crc: log_name_crc("123456789"), next_offset: 300, append_checksum: 9 };
+        EntryEffects::encode(7, [end].into_iter(), &mut effects);
         let predecessor = Predecessor { checksum: 0x0403_0201, effects: &effects };
         predecessor.encode(&mut bytes);
-        assert_eq!(bytes, [1, 2, 3, 4, 7, 7, 0x26, 0x39, 0xf4, 0xcb, 0xac, 2]);
+        assert_eq!(bytes, [1, 2, 3, 4, 8, 7, 0x26, 0x39, 0xf4, 0xcb, 0xac, 2, 9]);
         assert_eq!(Predecessor::decode(&mut ByteReader(&bytes)), Some(predecessor));
         for length in 0..bytes.len() {
             assert_eq!(Predecessor::decode(&mut ByteReader(&bytes[..length])), None, "{length}");
         }
 
-        let expected = EntryEffects { last_version: 7, log_ends: vec![(0xCBF4_3926, 300)] };
+        let expected = EntryEffects { last_version: 7, log_ends: vec![end] };
         assert_eq!(EntryEffects::decode(&effects), Some(expected));
         assert_eq!(EntryEffects::decode(&effects[..effects.len() - 1]), None);
         assert_eq!(EntryEffects::decode(&[]), None, "empty effects are unknown");

@@ -164,8 +164,7 @@ impl State {
 
     /// Encodes the effects of the latest entry, for its successor to record.
     pub(crate) fn encode_entry_effects(&self, out: &mut Vec<u8>) {
-        let logs = self.logs.last_appended().filter_map(|slot| self.logs.get_by_slot(slot));
-        let log_ends = logs.map(|(name, log)| (name, log.next_offset()));
+        let log_ends = self.logs.last_appended().map(|(_, _, end)| end);
         EntryEffects::encode(self.last_version, log_ends, out);
     }
 
@@ -233,8 +232,9 @@ impl State {
             return Outcome::OffsetsExhausted;
         };
         if let Some((_, log)) = self.logs.get_by_slot(slot) {
-            let time_ms = self.time_ms;
-            self.update_producer((log.id, producer.id), |producer_state| {
+            let (id, time_ms) = (log.id, self.time_ms);
+            self.logs.track_conditional_append(id, offset, payload);
+            self.update_producer((id, producer.id), |producer_state| {
                 producer_state.track_append(producer, count, offset, time_ms);
             });
         }

@@ -2,7 +2,7 @@
 //!
 //! Once an entry is lost, later commands may have other outcomes than they had originally. Each
 //! entry is therefore checked against the effects that its successor recorded. If a log did not
-//! grow as recorded, the entry's payloads in it are discarded, and placeholders take the recorded
+//! grow exactly as recorded, the entry's payloads in it are discarded, and placeholders take the recorded
 //! offsets. A payload thus keeps its offset or is reported as lost, but never moves.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -13,14 +13,14 @@ use super::{Damage, RecordFormat};
 use crate::chunk::PayloadLocation;
 use crate::command::encoding::SEQUENCE_MODULUS;
 use crate::command::partition_log::{owning_partition, partition_log, split_partition_log};
-use crate::command::share::{DeadLetters, ShareAction, ShareCommand};
+use crate::command::share::{ShareAction, ShareCommand};
 use crate::command::write_batch::{Condition, DecodedWriteBatch};
 use crate::command::{
     ABORTED_INDEX_SUFFIX, Append, COMPACTED_PREFIX, Command, Outcome, PayloadRef, ProducerEpoch,
     ProducerSequence, RegisterVersion, TOPIC_PREFIX,
 };
 use crate::offset::{Offset, Position};
-use crate::predecessor::{EntryEffects, JournalEnd, log_name_crc};
+use crate::predecessor::{EntryEffects, JournalEnd, LogEnd, log_name_crc};
 use crate::shared::format::Entry;
 use crate::state::State;
 use crate::state::committed_offsets::{StoredOffset, split_offset_key};
@@ -128,22 +128,6 @@ pub(super) struct Replay<'a> {
     is_forked: bool,
     /// Whether a command of the last entry was rejected, other than as a duplicate.
     has_rejection: bool,
-    /// The logs in which an append of the last entry was so rejected, by name checksum.
-    rejected_logs: BTreeSet<u32>,
-    /// Likewise, those with an append whose sequence number could not be checked.
-    unchecked_logs: BTreeSet<u32>,
-    /// The number of appends of the last entry to each log that is not in `confirmed_logs`.
-    unconfirmed_appends: BTreeMap<u32, usize>,
-    /// How many transactions the last entry ended that are not in `confirmed_transactions`. Each
-    /// may lack a control record.
-    unconfirmed_ends: usize,
-    /// The logs whose end an entry has recorded since the last loss, by name checksum.
-    confirmed_logs: BTreeSet<u32>,
-    /// The transactional ids that have ended a transaction since the last loss or rejection. The
-    /// state has all the logs of their next one.
-    confirmed_transactions: BTreeSet<Box<str>>,
-    /// The logs whose producer state was dropped, because it may have been wrong.
-    logs_without_producers: BTreeSet<LogId>,
     /// The register versions that lost entries assigned.
     lost_versions: Vec<Range<RegisterVersion>>,
     /// The latest register version before the last lost entry.
@@ -178,13 +162,6 @@ impl<'a> Replay<'a> {
             is_degraded: false,
             is_forked: false,
             has_rejection: false,
-            rejected_logs: BTreeSet::new(),
-            unchecked_logs: BTreeSet::new(),
-            unconfirmed_appends: BTreeMap::new(),
-            unconfirmed_ends: 0,
-            confirmed_logs: BTreeSet::new(),
-            confirmed_transactions: BTreeSet::new(),
-            logs_without_producers: BTreeSet::new(),
             lost_versions: Vec::new(),
             stale_version: 0,
             interrupted: BTreeMap::new(),
@@ -198,8 +175,6 @@ impl<'a> Replay<'a> {
     /// Declares that the state lacks the effects of some entries.
     pub(super) fn degrade(&mut self) {
         (self.is_degraded, self.stale_version) = (true, self.state.last_version);
-        self.confirmed_logs.clear();
-        self.confirmed_transactions.clear();
         self.interrupt_transactions();
     }
 
@@ -342,9 +317,10 @@ impl<'a> Replay<'a> {
             Command::Append(append) | Command::AppendRef(PayloadRef { append, .. }) => Some(append),
             _ => None,
         };
-        if let Some(append) = append.filter(|_| self.is_degraded) {
-            self.prepare_append(append);
-        }
+        let assumed_producer = append.filter(|_| self.is_degraded).and_then(|append| {
+            self.prepare_log(append.log);
+            self.assume_earlier_append(append)
+        });
         match *command {
             Command::Truncate { log, before } => {
                 if self.findings.has_unknown_losses {
@@ -374,23 +350,20 @@ impl<'a> Replay<'a> {
         }
         let doubtful_end = match command {
             Command::EndTransaction(end) if self.is_degraded => {
-                let id = end.issuer.transactional_id;
-                self.unconfirmed_ends += usize::from(self.confirmed_transactions.insert(id.into()));
-                self.doubtful_end(id)
+                self.doubtful_end(end.issuer.transactional_id)
             }
             _ => None,
         };
         let outcome = self.state.apply(command, PayloadLocation::Memory);
         self.doubtful_ends
             .extend(doubtful_end.filter(|_| matches!(outcome, Outcome::ProducerAssigned(_))));
-        let is_rejected = match command {
+        if let Some(key) = assumed_producer.filter(|_| !matches!(outcome, Outcome::Appended(_))) {
+            self.state.remove_producer(key);
+        }
+        self.has_rejection |= match command {
             Command::EndTransaction(_) => !matches!(outcome, Outcome::ProducerAssigned(_)),
-            _ => {
-                append.is_some() && !matches!(outcome, Outcome::Appended(_) | Outcome::Duplicate(_))
-            }
+            _ => append.is_some() && outcome.offset().is_none(),
         };
-        self.has_rejection |= is_rejected;
-        self.rejected_logs.extend(append.filter(|_| is_rejected).map(|it| log_name_crc(it.log)));
     }
 
     /// Describes the end of a transaction, if it has been open since before a lost entry.
@@ -462,46 +435,34 @@ impl<'a> Replay<'a> {
     fn apply_share_command(&mut self, mut command: ShareCommand<'_>) {
         self.state.bridge_share_gap(&command);
         if let ShareAction::Archive { dead_letters, .. } = &mut command.action
-            && let Some(DeadLetters { log, payload, count }) = dead_letters.take()
+            && let Some(dead_letters) = dead_letters.take()
         {
-            self.apply_command(&Command::Append(Append { count, ..Append::new(log, payload) }));
+            self.prepare_log(dead_letters.log);
+            self.state.append_dead_letters(dead_letters);
         }
         self.state.apply(&Command::Share(command), PayloadLocation::Memory);
     }
 
-    /// Restores what an append relies on and a lost entry may have provided.
-    fn prepare_append(&mut self, append: &Append<'_>) {
-        self.ensure_partition(append.log);
-        let crc = log_name_crc(append.log);
-        if let Some(end) = self.unnamed_ends.remove(&crc) {
-            self.fill(append.log, end);
+    /// Restores the partition and the offsets that a lost entry may have given a log.
+    fn prepare_log(&mut self, name: &str) {
+        self.ensure_partition(name);
+        if let Some(end) = self.unnamed_ends.remove(&log_name_crc(name)) {
+            self.fill(name, end);
         }
-        if self.findings.has_unknown_losses && !self.confirmed_logs.contains(&crc) {
-            *self.unconfirmed_appends.entry(crc).or_default() += 1;
-            self.unchecked_logs.extend(append.producer.map(|_| crc));
-        }
-        if let (Some(producer), Some(log)) = (append.producer, self.state.logs.get(append.log))
-            && self.state.producers.get(&(log.id, producer.id)).is_none()
-        {
-            if self.logs_without_producers.contains(&log.id)
-                || self.findings.undecided_logs.contains(&log.id)
-            {
-                self.unchecked_logs.insert(crc);
-            }
-            if producer.first_sequence == 0 {
-                return;
-            }
-            let first_sequence = (producer.first_sequence - 1) % SEQUENCE_MODULUS;
-            let mut previous = ProducerState::default();
-            let sequence = ProducerSequence { first_sequence, ..producer };
-            previous.track_append(
-                sequence,
-                1,
-                log.next_offset().saturating_sub(1),
-                self.state.time_ms,
-            );
-            self.state.update_producer((log.id, producer.id), |state| *state = previous);
-        }
+    }
+
+    /// Gives an unknown producer the state in which its append is next in sequence, since a lost entry
+    /// may have held the one before. Returns the key of that state.
+    fn assume_earlier_append(&mut self, append: &Append<'_>) -> Option<(LogId, u64)> {
+        let (producer, log) = (append.producer?, self.state.logs.get(append.log)?);
+        let key =
+            Some((log.id, producer.id)).filter(|key| self.state.producers.get(key).is_none())?;
+        let first_sequence = producer.first_sequence.checked_sub(1)? % SEQUENCE_MODULUS;
+        let sequence = ProducerSequence { first_sequence, ..producer };
+        let mut assumed = ProducerState::default();
+        assumed.track_append(sequence, 1, log.next_offset().saturating_sub(1), self.state.time_ms);
+        self.state.update_producer(key, |state| *state = assumed);
+        Some(key)
     }
 
     /// Creates or grows the topic that a log belongs to, if it lacks the log's partition.
@@ -532,41 +493,25 @@ impl<'a> Replay<'a> {
         self.state.last_version = last_version;
     }
 
-    /// Returns whether the last entry may have put payloads at other offsets than originally, even
-    /// if the log ends as recorded. A retried append or transaction end that is accepted only now
-    /// can make up for a payload that is rejected only now, for a control record, or for what a
-    /// lost entry appended.
-    fn may_be_swapped(&self, id: LogId, crc: u32) -> bool {
-        let appends = self.unconfirmed_appends.get(&crc).copied().unwrap_or(0);
-        let may_have_retry = self.unchecked_logs.contains(&crc)
-            || self.doubtful_ends.iter().any(|end| end.logs.contains(&id));
-        // The retry is one of these appends and ends, unless it is an append to a confirmed log.
-        let is_retry_counted = appends > 0 || !self.unchecked_logs.contains(&crc);
-        let may_fall_short =
-            self.has_rejection || appends + self.unconfirmed_ends > usize::from(is_retry_counted);
-        self.is_degraded && self.rejected_logs.contains(&crc) || may_have_retry && may_fall_short
-    }
-
     /// Compares the logs with the recorded effects of the last entry, and makes them agree.
     fn settle(&mut self, effects: Option<&EntryEffects>) {
-        let mut recorded: BTreeSet<_> =
+        let recorded: BTreeSet<_> =
             effects.iter().flat_map(|effects| effects.log_ends.iter().copied()).collect();
         // A command that is rejected only now has appended payloads that nothing records.
         self.findings.has_unknown_losses |=
             effects.is_none() && self.is_degraded && self.has_rejection;
         let is_plausible = !self.findings.has_unknown_losses;
-        let mut discarded = BTreeMap::new();
-        for slot in self.state.logs.last_appended().collect::<BTreeSet<_>>() {
-            let Some((name, log)) = self.state.logs.get_by_slot(slot) else { continue };
-            let crc = log_name_crc(name);
-            let may_be_swapped = self.may_be_swapped(log.id, crc);
+        let (mut discarded, mut unconfirmed) = (BTreeMap::new(), recorded.clone());
+        for (name, log, end) in self.state.logs.last_appended() {
             let is_confirmed = match effects {
-                Some(_) => !may_be_swapped && recorded.remove(&(crc, log.next_offset())),
+                Some(_) => recorded.contains(&end),
                 None => {
                     !self.is_degraded || is_plausible && !self.findings.holes.contains_key(&log.id)
                 }
             };
-            if !is_confirmed {
+            if is_confirmed {
+                unconfirmed.remove(&end);
+            } else {
                 discarded.insert(name.to_owned(), log.next_offset());
                 // An aborted transaction must not be indexed without its control record.
                 let index = format!("{name}{ABORTED_INDEX_SUFFIX}");
@@ -587,10 +532,10 @@ impl<'a> Replay<'a> {
                 self.fill(&name, end);
             }
         }
-        for (crc, end) in recorded {
-            match self.log_name(crc) {
-                Some(name) => self.fill(&name, end),
-                None => _ = self.unnamed_ends.insert(crc, end),
+        for LogEnd { name_crc, next_offset, .. } in unconfirmed {
+            match self.log_name(name_crc) {
+                Some(name) => self.fill(&name, next_offset),
+                None => _ = self.unnamed_ends.insert(name_crc, next_offset),
             }
         }
         if let Some(effects) = effects.filter(|_| self.is_degraded && !self.is_forked) {
@@ -604,16 +549,7 @@ impl<'a> Replay<'a> {
                 self.has_last_version && effects.last_version != self.state.last_version;
             (self.state.last_version, self.has_last_version) = (effects.last_version, true);
         }
-        if let Some(effects) = effects.filter(|_| self.is_degraded) {
-            self.confirmed_logs.extend(effects.log_ends.iter().map(|(crc, _)| crc));
-        }
-        if self.has_rejection {
-            self.confirmed_transactions.clear();
-        }
-        (self.has_rejection, self.unconfirmed_ends) = (false, 0);
-        self.unconfirmed_appends.clear();
-        self.rejected_logs.clear();
-        self.unchecked_logs.clear();
+        self.has_rejection = false;
         self.publish();
     }
 
@@ -655,7 +591,6 @@ impl<'a> Replay<'a> {
     }
 
     fn forget_producers(&mut self, id: LogId) {
-        self.logs_without_producers.insert(id);
         let producers = self.state.producers.range((id, 0)..=(id, u64::MAX));
         for key in producers.map(|(key, _)| *key).collect::<Vec<_>>() {
             self.state.remove_producer(key);

@@ -6,7 +6,7 @@ use crate::bytes::ByteReader;
 
 /// The format version of everything that is stored or sent between replicas: files, objects,
 /// entries and peer messages. No other version can be read.
-pub(crate) const FORMAT_VERSION: u8 = 10;
+pub(crate) const FORMAT_VERSION: u8 = 11;
 
 pub(crate) const SEGMENT_HEADER_BYTES: usize = 64;
 

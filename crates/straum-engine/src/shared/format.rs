@@ -341,20 +341,20 @@ mod tests {
     #[test]
     fn envelopes_are_stable_across_releases() {
         let envelope = |kind, crc: u32, body: &[u8]| {
-            [&[10, kind][..], &IDENTITY, &crc.to_le_bytes(), body].concat()
+            [&[11, kind][..], &IDENTITY, &crc.to_le_bytes(), body].concat()
         };
         let (identity, body) = (JournalId::new(IDENTITY), encoded_append());
         let group = b"\x07\0\0\0\0\0\0\0\xac\x02\x05\x01\x01k\x01m";
         let predecessor = Predecessor { checksum: 3, effects: b"effects" };
         let entry = encode_entry(&identity, 5, 90, predecessor, [&group[..]]);
         let entry_body = [&b"\x5a\x03\0\0\0\x07effects"[..], group].concat();
-        assert_eq!(entry, envelope(1, 0x5659_f95b, &entry_body));
+        assert_eq!(entry, envelope(1, 0x2881_491a, &entry_body));
         let run = encode_run(&identity, 3, [&b"one"[..], b"two"]);
-        assert_eq!(run, envelope(2, 0x3332_dc4b, b"\x03one\x03two"));
+        assert_eq!(run, envelope(2, 0xc2e8_d9e1, b"\x03one\x03two"));
         let announce = PeerMessage::Announce { position: 5, entry: b"entry" };
-        assert_eq!(announce.to_bytes(&identity), envelope(4, 0x0dcb_f61c, b"\x05entry"));
+        assert_eq!(announce.to_bytes(&identity), envelope(4, 0x31ab_1514, b"\x05entry"));
         let forward = PeerMessage::Forward(CommitGroup { instance: 7, number: 300, body: &body });
-        assert_eq!(forward.to_bytes(&identity), envelope(5, 0xdbcf_d94f, group));
-        assert_eq!(PeerMessage::Heartbeat.to_bytes(&identity), envelope(6, 0xa382_632b, b""));
+        assert_eq!(forward.to_bytes(&identity), envelope(5, 0x748b_4b08, group));
+        assert_eq!(PeerMessage::Heartbeat.to_bytes(&identity), envelope(6, 0x22a7_060c, b""));
     }
 }

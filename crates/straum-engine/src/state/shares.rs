@@ -386,13 +386,22 @@ impl State {
         dead_letters: Option<DeadLetters<'_>>,
     ) -> Result<Outcome, Outcome> {
         self.shares.get(key).ok_or(Outcome::NotFound)?.check(ranges, 0, 0, 0)?;
-        if let Some(DeadLetters { log, payload, count }) = dead_letters {
-            let append = Append { count, ..Append::new(log, payload) };
-            let outcome = self.append(&append, PayloadLocation::Memory);
+        if let Some(dead_letters) = dead_letters {
+            let outcome = self.append_dead_letters(dead_letters);
             outcome.offset().ok_or(outcome)?;
         }
         let rules = DeliveryRules::default();
         self.change_share_partition(key, |share| Ok(share.apply(ranges.iter(), None, rules)))
+    }
+
+    pub(crate) fn append_dead_letters(&mut self, dead_letters: DeadLetters<'_>) -> Outcome {
+        let DeadLetters { log, payload, count } = dead_letters;
+        let append = Append { count, ..Append::new(log, payload) };
+        let outcome = self.append(&append, PayloadLocation::Memory);
+        if let (Some(offset), Some(log)) = (outcome.offset(), self.logs.get(log)) {
+            self.logs.track_conditional_append(log.id, offset, payload);
+        }
+        outcome
     }
 
     fn change_share_partition(

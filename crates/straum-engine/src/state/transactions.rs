@@ -495,9 +495,9 @@ impl State {
             self.logs.append_at(slot, end.control_record, 1, self.time_ms, PayloadLocation::Memory);
         self.logs.end_transaction(slot, first_offset);
         self.marker_bytes += end.control_record.len() as u64;
-        if let Some(control_offset) = control_offset
-            && let Some(index) = index
-        {
+        let Some(control_offset) = control_offset else { return };
+        self.logs.track_conditional_append(log_id, control_offset, end.control_record);
+        if let Some(index) = index {
             let last_stable_offset =
                 self.logs.unstable.first_open(slot).unwrap_or(control_offset + 1);
             let mut entry = Vec::new();

@@ -1110,6 +1110,24 @@ fn append_that_only_the_replay_accepts_does_not_stay_in_its_producers_state() {
 }
 
 #[test]
+fn rejected_append_does_not_make_its_predecessor_a_duplicate() {
+    let (location, mut journal, _) = populate(true, 12, 0);
+    let log = &topic_log(1, 0);
+    let append = |first_sequence, transaction| {
+        let producer = Some(ProducerSequence { id: 77, epoch: 0, first_sequence });
+        Command::Append(Append { producer, transaction, ..Append::new(log, b"p0") })
+    };
+    journal.append(log, b"p0 LOST");
+    assert_eq!(journal.write(&[append(1, Some(0))])[0].offset(), None);
+    journal.append(log, b"p0");
+    let damaged = destroy(&location, "entry/", b"LOST");
+
+    repair(&damaged);
+
+    assert_eq!(damaged.start(false).unwrap().write(&[append(0, None)]), [Outcome::Appended(2)]);
+}
+
+#[test]
 fn repeated_commit_does_not_make_up_for_another_transactions_control_record() {
     let (location, mut journal, _) = populate(true, 12, 0);
     let log = &topic_log(1, 0);

@@ -15,7 +15,7 @@ const FIRST_WAL: &str = "00000000000000000000.wal";
 const FIRST_SORTED: &str = "00000000000000000000-0000000000.sorted";
 
 /// The size of an entry's header and its reference to a predecessor that appended to one short log.
-const ENTRY_OVERHEAD_BYTES: usize = 24 + 11;
+const ENTRY_OVERHEAD_BYTES: usize = 24 + 12;
 
 type OpenResult = Result<(Engine, OpenReport), OpenError>;
 
@@ -391,7 +391,7 @@ fn other_format_version_is_rejected_without_modifying_files() {
     sorted_and_wal.push(("00000000000000009999.wal.new".into(), vec![1]));
     let only_wal = read_files(small_payload_journal(2).path());
     let mut cases = vec![(1, vec![("00000000000000000000.segment".to_owned(), vec![1])])];
-    for version in [2, 9, 11] {
+    for version in [2, 10, 12] {
         for saved in [&sorted_and_wal, &only_wal] {
             cases.push((
                 version,
@@ -403,7 +403,7 @@ fn other_format_version_is_rejected_without_modifying_files() {
         restore_files(dir.path(), &saved);
         let message = open(dir.path()).unwrap_err().to_string();
         let cause = format!("{} has format version {version},", saved[0].0);
-        let advice = if version < 10 { "start with an empty directory" } else { "newer build" };
+        let advice = if version < 11 { "start with an empty directory" } else { "newer build" };
         assert!(message.starts_with(&cause) && message.contains(advice), "{message}");
         assert!(read_files(dir.path()) == saved, "version {version}");
     }

@@ -518,7 +518,7 @@ fn to_usize(number: u64) -> usize {
 /// Decodes the header common to both file types. Returns the first position and the timestamp.
 fn decode_header(file: &[u8], magic: &[u8]) -> (u64, u64) {
     let mut header = ByteCursor(&file[..64]);
-    assert_eq!((header.take(8), header.fixed_int(4)), (magic, 10));
+    assert_eq!((header.take(8), header.fixed_int(4)), (magic, 11));
     header.fixed_int(4);
     assert_eq!(header.take(16), IDENTITY);
     let fields = (header.fixed_int(8), header.fixed_int(8));
@@ -574,16 +574,28 @@ fn apply_entries(entries: &[Entry<'_>]) -> ObservedState {
     for (index, entry) in entries.iter().enumerate() {
         let ends_before = log_ends(&state);
         let mut commands = ByteCursor(entry.commands);
+        let mut conditional = BTreeMap::<_, Vec<u8>>::new();
         while let Some(kind) = commands.0.first() {
             last_version += u64::from(matches!(kind, 5 | 16));
+            let mut append = ByteCursor(&commands.0[1..]);
+            let producers_log =
+                (*kind == 2).then(|| append.string()).filter(|_| append.fixed_int(1) & 2 != 0);
             decode_command(&mut commands, &mut state);
+            if let Some(log) = producers_log {
+                let (offset, _, payload) = state.logs[&log].2.last().unwrap();
+                let appends = conditional.entry(u64::from(crc32(&[log.as_bytes()]))).or_default();
+                appends.extend(offset.to_le_bytes().iter().chain(payload.iter().take(64)));
+            }
         }
         let Some(successor) = entries.get(index + 1) else { break };
         let mut effects = ByteCursor(successor.predecessor_effects);
         assert_eq!(effects.varint(), last_version);
         let mut recorded = BTreeSet::new();
         while !effects.0.is_empty() {
-            recorded.insert((effects.fixed_int(4), effects.varint()));
+            let (name_crc, next_offset) = (effects.fixed_int(4), effects.varint());
+            recorded.insert((name_crc, next_offset));
+            let appends = conditional.get(&name_crc).map_or(&[][..], Vec::as_slice);
+            assert_eq!(effects.varint(), u64::from(crc32(&[appends])));
         }
         let ends = log_ends(&state);
         assert!(recorded.is_subset(&ends) && (&ends - &ends_before).is_subset(&recorded));

@@ -198,9 +198,9 @@ fn garbage_is_rejected_from_peer_and_fatal_from_store() {
         assert!(sim.replicas[0].handle_message(0, Peer(0), garbage).is_err());
     }
     let now_ns = sim.now_ns;
-    sim.replicas[0].handle_get(now_ns, ObjectLocation::Entry(0), 0, GetResponse::Found(b"\x0b"));
+    sim.replicas[0].handle_get(now_ns, ObjectLocation::Entry(0), 0, GetResponse::Found(b"\x0c"));
     let failure = sim.replicas[0].poll().failure.unwrap().to_string();
-    assert!(failure.starts_with("entry 0 of the journal: it has format version 11,"), "{failure}");
+    assert!(failure.starts_with("entry 0 of the journal: it has format version 12,"), "{failure}");
     assert_eq!(sim.replicas[0].poll().timeout_at_ns, None);
 }
 
