@@ -132,12 +132,13 @@ fn checker_detects_every_injected_bug_without_false_positives() {
 }
 
 /// Asserts that a run is valid. A busy machine can starve a run this short: a client waits for ten
-/// seconds, or brokers are down for all attempts of a rare operation. Only such a run is repeated;
-/// any other anomaly fails at once.
+/// seconds, brokers are down for all attempts of a rare operation, or too little happens for a
+/// verdict. Only such a run is repeated; any other anomaly fails at once.
 fn assert_valid(run: impl Fn() -> Verdict) {
     let is_starved = |verdict: &Verdict| {
         let mut names = verdict.findings.iter().map(|finding| finding.name);
-        names.len() > 0 && names.all(|name| ["never-succeeds", "stuck"].contains(&name))
+        verdict.validity != Validity::Valid
+            && names.all(|name| ["never-succeeds", "stuck"].contains(&name))
     };
     let verdict = (0..3).map(|_| run()).find(|verdict| !is_starved(verdict)).unwrap_or_else(run);
     assert_eq!(verdict.validity, Validity::Valid, "{verdict:#?}");
