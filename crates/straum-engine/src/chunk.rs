@@ -207,9 +207,11 @@ impl Chunk {
         self.is_empty() || (fits && self.end.offsets.checked_add(count).is_some())
     }
 
-    /// Returns whether a reference to a payload of `size_bytes` in a data object fits.
+    /// Returns whether a reference to a payload of `size_bytes` in a data object fits. The chunk's
+    /// byte count must keep room for the inline payloads that may follow.
     pub(crate) fn can_fit_object_ref(&self, size_bytes: u32) -> bool {
-        self.end.bytes.checked_add(size_bytes).is_some()
+        u64::from(self.end.bytes) + u64::from(size_bytes) + MAX_CHUNK_BYTES as u64
+            <= u32::MAX.into()
     }
 
     /// Appends a payload of at most [`crate::command::MAX_PAYLOAD_BYTES`], which must fit. For a
@@ -378,9 +380,11 @@ impl Chunk {
     pub(crate) fn search(&self, from: Offset, threshold: SearchThreshold) -> Option<PayloadMatch> {
         let mut next = self.seek(from);
         loop {
+            let bytes_before = self.log_bytes_before(&next);
             let payload = self.next_payload(&mut next)?;
             if threshold.is_reached(self.log_bytes_before(&next), payload.time_ms) {
-                return Some(PayloadMatch { offset: payload.offset, time_ms: payload.time_ms });
+                let (offset, time_ms) = (payload.offset, payload.time_ms);
+                return Some(PayloadMatch { offset, time_ms, bytes_before });
             }
         }
     }

@@ -9,6 +9,9 @@ pub struct PayloadMatch {
     pub offset: Offset,
     /// The payload's timestamp, in Unix milliseconds.
     pub time_ms: u64,
+    /// The total size of the payloads before it, including truncated ones. A compacted prefix is
+    /// counted separately from the rest of its log.
+    pub bytes_before: u64,
 }
 
 /// A search condition. The search stops at the first payload that satisfies it.

@@ -243,18 +243,9 @@ impl<F: FileSystem> Engine<F> {
     pub fn search_from(&self, log: &str, from: Offset, target: SearchTarget) -> Option<SearchPlan> {
         let (slot, log) = self.state.logs.find(log)?;
         let in_log = self.search_log(slot, log, from, target);
-        let in_prefix = match (target, self.state.compacted_prefix(log.id)) {
-            (SearchTarget::BytesFromEnd(bytes), _) if bytes <= log.size_bytes() => None,
-            (_, None) => None,
-            (SearchTarget::BytesFromEnd(bytes), Some((_, slot, prefix))) => {
-                let target = SearchTarget::BytesFromEnd(bytes - log.size_bytes());
-                Some(self.search_log(slot, prefix, from, target))
-            }
-            (SearchTarget::Time(_) | SearchTarget::MaxTime, Some((_, slot, prefix))) => {
-                Some(self.search_log(slot, prefix, from, target))
-            }
-        };
-        Some(SearchPlan { in_prefix, in_log, finds_max_time: target == SearchTarget::MaxTime })
+        let prefix = self.state.compacted_prefix(log.id);
+        let in_prefix = prefix.map(|(_, slot, prefix)| self.search_log(slot, prefix, from, target));
+        Some(SearchPlan { in_prefix, in_log, target })
     }
 
     /// Plans a search of a single log, excluding its compacted prefix.
@@ -273,7 +264,8 @@ impl<F: FileSystem> Engine<F> {
         let cold =
             cold.map(|storage| (storage, ColdLogId { start_offset, ..log.cold_log_id(slot) }));
         let recent = log.read(first, &mut LogBudget::unlimited());
-        LogSearch { threshold, cold, recent, bytes_before: log.bytes_before(first) }
+        let (bytes_before, end_bytes) = (log.bytes_before(first), log.end_bytes());
+        LogSearch { threshold, cold, recent, bytes_before, end_bytes }
     }
 
     /// Returns the storage for payloads that are not in memory.

@@ -28,8 +28,7 @@ pub struct SearchPlan {
     /// The search in the compacted prefix, if the log has one.
     pub(crate) in_prefix: Option<LogSearch>,
     pub(crate) in_log: LogSearch,
-    /// Whether the thresholds must first be raised to the maximum timestamp.
-    pub(crate) finds_max_time: bool,
+    pub(crate) target: SearchTarget,
 }
 
 /// A plan to find a payload in a single log.
@@ -42,6 +41,8 @@ pub(crate) struct LogSearch {
     pub(crate) recent: Payloads,
     /// The total size of the payloads before `recent`.
     pub(crate) bytes_before: u64,
+    /// The total size of all payloads, including truncated ones.
+    pub(crate) end_bytes: u64,
 }
 
 impl SearchPlan {
@@ -77,7 +78,13 @@ impl SearchPlan {
     /// # Errors
     /// Returns [`SearchError`] if a read fails. A retry may succeed.
     pub fn execute_with_progress(mut self) -> Result<Option<PayloadMatch>, SearchError> {
-        if self.finds_max_time {
+        if let SearchTarget::BytesFromEnd(bytes) = self.target
+            && let Some(in_prefix) = self.in_prefix
+        {
+            let found = search_from_end(in_prefix, self.in_log, bytes);
+            return found.map_err(|error| SearchError { error, searched_to: 0 });
+        }
+        if self.target == SearchTarget::MaxTime {
             let mut max_time_ms = 0;
             for search in self.in_prefix.iter().chain([&self.in_log]) {
                 let found =
@@ -97,6 +104,24 @@ impl SearchPlan {
     }
 }
 
+/// Finds [`SearchTarget::BytesFromEnd`] in a log with a compacted prefix. The search in the log
+/// comes first, because it yields the log's exact size. The engine has only an estimate.
+fn search_from_end(
+    mut in_prefix: LogSearch,
+    in_log: LogSearch,
+    bytes: u64,
+) -> Result<Option<PayloadMatch>, ReadError> {
+    let end_bytes = in_log.end_bytes;
+    let found = in_log.execute()?;
+    let log_bytes = found.map_or(0, |found| end_bytes.saturating_sub(found.bytes_before));
+    if log_bytes >= bytes {
+        return Ok(found);
+    }
+    in_prefix.threshold =
+        SearchThreshold::CumulativeBytes(in_prefix.end_bytes.saturating_sub(bytes - log_bytes));
+    Ok(in_prefix.execute()?.or(found))
+}
+
 impl LogSearch {
     fn max_time_ms(&self) -> Result<u64, ReadError> {
         let cold_ms =
@@ -114,10 +139,11 @@ impl LogSearch {
         for slice in self.recent.into_chunk_slices() {
             let mut payloads = slice.payloads();
             while let Some((payload, object_size)) = payloads.next_with_object_size() {
+                let bytes_before = cumulative_bytes;
                 cumulative_bytes += object_size.map_or(payload.bytes.len() as u64, u64::from);
                 if self.threshold.is_reached(cumulative_bytes, payload.time_ms) {
                     let (offset, time_ms) = (payload.offset, payload.time_ms);
-                    return Ok(Some(PayloadMatch { offset, time_ms }));
+                    return Ok(Some(PayloadMatch { offset, time_ms, bytes_before }));
                 }
             }
         }

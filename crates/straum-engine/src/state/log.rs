@@ -330,10 +330,10 @@ impl Log {
         ColdLogId { slot, id: self.id, start_offset: self.start_offset }
     }
 
-    /// Returns the approximate size of the retained payloads that are not in memory.
+    /// Returns the total size of the payloads that are not in memory. It includes truncated ones,
+    /// because their share is only an estimate.
     pub(crate) fn cold_bytes(&self) -> u64 {
-        let chunk = self.closed.first().map_or(&self.open, |closed| &closed.chunk);
-        chunk.log_byte_range().start.saturating_sub(self.start_bytes)
+        self.closed.first().map_or(&self.open, |closed| &closed.chunk).log_byte_range().start
     }
 
     /// Reads from the payload that contains offset `from` up to the high watermark, as far as the
@@ -426,6 +426,16 @@ mod tests {
         assert_eq!(read(&log, 0, u64::MAX).len(), 1_000);
         assert_eq!(read(&log, 1_000, u64::MAX), []);
         assert_eq!(read(&log, u64::MAX, u64::MAX), []);
+    }
+
+    #[test]
+    fn inline_payload_does_not_overflow_the_byte_count_of_a_chunk_of_pointers() {
+        let mut log = Log::new(EMPTY_SUMMARY, 0);
+        for _ in 0..255 {
+            log.append(b"pointer", 1, 5, 0, PayloadLocation::Object(u32::MAX / 255)).unwrap();
+        }
+        log.append(b"inline", 1, 5, 0, PayloadLocation::Memory).unwrap();
+        assert_eq!(log.end_bytes(), u64::from(u32::MAX) + 6);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use crate::common::{SimulatedEngine, now, open, options};
 use straum_engine::files::simulated::SimulatedFileSystem;
-use straum_engine::{Append, Command, Offset, PayloadMatch, ReadBudget, SearchTarget};
+use straum_engine::{Append, Command, Offset, ReadBudget, SearchPlan, SearchTarget};
 
 /// Returns the offset, timestamp and size of every payload of a log.
 fn payload_summaries(engine: &SimulatedEngine, log: &str) -> Vec<(Offset, u64, u64)> {
@@ -20,7 +20,7 @@ fn payload_summaries(engine: &SimulatedEngine, log: &str) -> Vec<(Offset, u64, u
     summaries
 }
 
-fn linear_search(payloads: &[(Offset, u64, u64)], target: SearchTarget) -> Option<PayloadMatch> {
+fn linear_search(payloads: &[(Offset, u64, u64)], target: SearchTarget) -> Option<(Offset, u64)> {
     let mut remaining_bytes: u64 = payloads.iter().map(|(_, _, bytes)| bytes).sum();
     let max_time_ms = payloads.iter().map(|(_, time_ms, _)| *time_ms).max();
     for (offset, time_ms, bytes) in payloads {
@@ -30,11 +30,32 @@ fn linear_search(payloads: &[(Offset, u64, u64)], target: SearchTarget) -> Optio
             SearchTarget::BytesFromEnd(target_bytes) => remaining_bytes - bytes < target_bytes,
         };
         if is_match {
-            return Some(PayloadMatch { offset: *offset, time_ms: *time_ms });
+            return Some((*offset, *time_ms));
         }
         remaining_bytes -= bytes;
     }
     None
+}
+
+fn execute(search: SearchPlan) -> Option<(Offset, u64)> {
+    search.execute().unwrap().map(|found| (found.offset, found.time_ms))
+}
+
+/// Replaces the older half of a log with a prefix. If the cut is in a segment, the engine can only
+/// estimate the size of the other half.
+fn compact_first_half(engine: &mut SimulatedEngine, log: &str) {
+    let (bounds, prefix) = (engine.bounds(log).unwrap(), &format!("{log}\0copies/1"));
+    let offsets = payload_summaries(engine, log).into_iter().map(|(offset, ..)| offset);
+    let end = offsets.take_while(|offset| *offset < bounds.next_offset / 2).last().unwrap();
+    for _ in 0..end {
+        engine.append(prefix, &[7; 40]).unwrap();
+    }
+    let compact = Command::Compact { log, id: bounds.id, prefix, end, checkpoint: b"" };
+    while engine.apply(&compact).is_err() {
+        engine.sync(now(6_000)).unwrap();
+    }
+    engine.sync(now(6_000)).unwrap();
+    assert!(engine.compacted_prefix(log).is_some());
 }
 
 #[test]
@@ -47,7 +68,7 @@ fn search_matches_linear_scan() {
         let mut engine = open(&files, options(segment_bytes));
         for step in 0..6_000_u64 {
             let log = ["a", "b", "c"][rng.usize(..3)];
-            let payload = vec![7; rng.usize(1..300)];
+            let payload = vec![7; rng.usize(1..300 - 80 * (step / 1_500) as usize)];
             let time_ms = Some(5_000 + step - rng.u64(..1_000).min(step));
             let append = Append { time_ms, count: rng.u32(1..4), ..Append::new(log, &payload) };
             engine.apply(&Command::Append(append)).unwrap();
@@ -59,7 +80,7 @@ fn search_matches_linear_scan() {
                 engine.sync(now(step)).unwrap();
             }
         }
-        engine.sync(now(6_000)).unwrap();
+        compact_first_half(&mut engine, "b");
         for log in ["a", "b", "c"] {
             let summaries = payload_summaries(&engine, log);
             for _ in 0..60 {
@@ -70,23 +91,39 @@ fn search_matches_linear_scan() {
                 };
                 let search = engine.search(log, target).unwrap();
                 on_disk += u32::from(search.needs_io());
-                assert_eq!(
-                    search.execute().unwrap(),
-                    linear_search(&summaries, target),
-                    "{log} {target:?}"
-                );
+                assert_eq!(execute(search), linear_search(&summaries, target), "{log} {target:?}");
             }
             for _ in 0..10 {
                 let rest = &summaries[rng.usize(..=summaries.len())..];
                 let from = rest.first().map_or(Offset::MAX, |(offset, ..)| *offset);
                 for target in [SearchTarget::MaxTime, SearchTarget::Time(rng.u64(3_000..12_000))] {
-                    let found = engine.search_from(log, from, target).unwrap().execute().unwrap();
+                    let found = execute(engine.search_from(log, from, target).unwrap());
                     assert_eq!(found, linear_search(rest, target), "{log} {from} {target:?}");
                 }
             }
         }
     }
     assert!(on_disk > 1_000, "{on_disk}");
+}
+
+/// The size of truncated payloads in a segment is interpolated, and here that is far too much.
+#[test]
+fn reads_from_a_truncated_segment_stay_within_their_budget() {
+    let mut engine = open(&SimulatedFileSystem::new(1), options(60_000));
+    let small = Append { count: 1_000_000, ..Append::new("a", b"small") };
+    engine.apply(&Command::Append(small)).unwrap();
+    for step in 0..1_000 {
+        engine.append(if step < 50 { "a" } else { "filler" }, &[7; 1_000]).unwrap();
+        engine.sync(now(step)).unwrap();
+    }
+    engine.apply(&Command::Truncate { log: "a", before: 1_000_000 }).unwrap();
+
+    let mut budget = ReadBudget::new(100_000, 0);
+    let plans: Vec<_> = (0..100).filter_map(|_| engine.read("a", 0, 50_000, &mut budget)).collect();
+
+    assert!(plans[0].needs_io());
+    let payloads: usize = plans.into_iter().map(|plan| plan.fetch().unwrap().iter().count()).sum();
+    assert_eq!(payloads, 100);
 }
 
 #[test]
