@@ -290,7 +290,7 @@ impl Payloads {
         }
     }
 
-    fn chunk_slices(&self) -> impl Iterator<Item = &ChunkSlice> {
+    pub(crate) fn chunk_slices(&self) -> impl Iterator<Item = &ChunkSlice> {
         self.first.iter().chain(&self.rest)
     }
 

@@ -311,7 +311,12 @@ fn push_chunk(
         return from;
     }
     let next = chunk.offset_at(&to);
-    payloads.push(ChunkSlice::Shared { chunk: Arc::new(chunk), from: start, to });
+    // The budget covers only the slice, so a small one must not keep the whole chunk in memory.
+    payloads.push(if (to.pos - start.pos) as usize * 2 < chunk.frames().len() {
+        ChunkSlice::Copied(chunk.copy_frames(&start, &to))
+    } else {
+        ChunkSlice::Shared { chunk: Arc::new(chunk), from: start, to }
+    });
     next
 }
 
@@ -332,4 +337,19 @@ fn push_stored_payload(
     let next = payload.next_offset();
     payloads.push_stored(payload);
     next
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_read_does_not_keep_its_chunk_in_memory() {
+        let (mut chunk, mut payloads) = (Chunk::new(0, 0), LocatedPayloads::default());
+        (0..100).for_each(|number| chunk.push(&[number; 100], None, 1, 0));
+        assert_eq!(push_chunk(chunk, 7, &mut LogBudget::strict(100, 0), &mut payloads), 8);
+        let payloads = payloads.read_all().unwrap();
+        assert!(payloads.iter().map(|it| (it.offset, it.bytes)).eq([(7, &[7; 100][..])]));
+        assert!(payloads.chunk_slices().all(|slice| matches!(slice, ChunkSlice::Copied(_))));
+    }
 }
