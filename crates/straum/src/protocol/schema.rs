@@ -12,8 +12,9 @@ const MAX_ELEMENTS: u32 = 500_000;
 /// The maximum length of a string, in bytes. Non-flexible versions encode it in 2 bytes.
 const MAX_STRING_BYTES: u32 = i16::MAX as u32;
 
-/// The maximum number of tagged fields in a request header. Kafka's clients send none.
-const MAX_HEADER_FIELDS: u32 = 100;
+/// The maximum number of tagged fields in a header or struct. Kafka defines a few at most, and
+/// handlers clone them with each slice of a large request.
+const MAX_TAGGED_FIELDS: u32 = 100;
 
 /// A field and the versions of the request that have it.
 #[derive(Debug)]
@@ -80,7 +81,9 @@ impl std::fmt::Display for SchemaError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Truncated => "a length or count exceeds the request size",
-            Self::LimitExceeded => "too many array elements, or a string is too long",
+            Self::LimitExceeded => {
+                "too many array elements or tagged fields, or a string is too long"
+            }
         })
     }
 }
@@ -167,7 +170,7 @@ pub fn parse_header(
         rest: &request[8..],
         version,
         is_flexible: false,
-        remaining_elements: MAX_HEADER_FIELDS,
+        remaining_elements: MAX_TAGGED_FIELDS,
     };
     skipper.skip_string()?;
     let client_id = 10..request.len() - skipper.rest.len();
@@ -275,8 +278,9 @@ impl FieldSkipper<'_> {
 
     fn skip_tagged_fields(&mut self, fields: &[Field]) -> Result<(), SchemaError> {
         let count = self.read_varint()?;
+        let remaining = self.remaining_elements.checked_sub(count);
         self.remaining_elements =
-            self.remaining_elements.checked_sub(count).ok_or(SchemaError::LimitExceeded)?;
+            remaining.filter(|_| count <= MAX_TAGGED_FIELDS).ok_or(SchemaError::LimitExceeded)?;
         for _ in 0..count {
             let (found, length) = (self.read_varint()?, self.read_varint()? as usize);
             let has_other_length = |field: &Field| matches!(field.kind, FieldKind::Tagged { tag, bytes } if tag == found && bytes != length);

@@ -366,6 +366,19 @@ async fn tagged_fields_of_a_request_are_not_decoded() {
     assert!(client.receive().await.is_some());
 }
 
+/// A handler clones a group's fields for each slice of its partitions.
+#[tokio::test]
+async fn struct_with_too_many_tagged_fields_closes_the_connection() {
+    for (count, is_answered) in [(100, true), (101, false)] {
+        let mut request = OffsetFetchRequest::default();
+        request.groups.resize_with(1, Default::default);
+        request.groups[0].unknown_tagged_fields.extend((0..count).map(|tag| (tag, Bytes::new())));
+        let mut client = Client::new(&small_server());
+        client.send(&encode_frame(&request, 8, 1)).await;
+        assert_eq!(client.receive().await.is_some(), is_answered);
+    }
+}
+
 /// Each of these requests takes several jobs.
 #[tokio::test]
 async fn large_requests_are_complete_and_in_order() {
