@@ -12,14 +12,23 @@ use kafka_protocol::messages::{
 use super::transactional::{producer_to_wire, transaction_state_name};
 use super::{distinct, saturating_i64, to_wire_string};
 use crate::api::call::{ApiCall, CloseConnection, RequestContext};
+use crate::api::slices::{Owning, Weighed};
 use crate::broker::Broker;
+
+/// The memory of a described topic, in bytes, beyond what its short encoding suggests.
+const TOPIC_BYTES: usize = 160;
 
 pub(crate) async fn handle(
     call: ApiCall,
     request: DescribeTransactionsRequest,
 ) -> Result<DescribeTransactionsResponse, CloseConnection> {
     call.read_barrier().await?;
-    let states = call.read_each(distinct(request.transactional_ids), describe_transaction).await?;
+    let states = call.read_each(distinct(request.transactional_ids), |broker, context, id| {
+        let state = describe_transaction(broker, context, id);
+        let bytes = state.memory_bytes(context.newest_version) + state.topics.len() * TOPIC_BYTES;
+        Owning(state, bytes)
+    });
+    let states = states.await?.into_iter().map(|Owning(state, _)| state).collect();
     Ok(DescribeTransactionsResponse::default().with_transaction_states(states))
 }
 

@@ -32,6 +32,9 @@ const MAX_PARTITIONS_PER_READ: usize = 1_000;
 /// The memory of a partition in the list of those to read, in bytes.
 const LISTED_PARTITION_BYTES: usize = 128;
 
+/// The memory of a topic in that list and in its slices, in bytes, excluding the name.
+const LISTED_TOPIC_BYTES: usize = 256;
+
 pub(crate) async fn handle(
     call: ApiCall,
     request: Arc<OffsetFetchRequest>,
@@ -237,17 +240,18 @@ fn committed_partitions(
     group: &GroupId,
 ) -> Owning<Vec<OffsetFetchRequestTopics>> {
     let authorizer = context.authorizer(broker.image());
-    let (mut topics, mut count) = (BTreeMap::<&str, Vec<i32>>::new(), 0);
+    let (mut topics, mut bytes) = (BTreeMap::<&str, Vec<i32>>::new(), 0);
     if authorizer.authorize_group(group).is_ok() {
         let offsets = broker.engine().committed_offsets(group);
         for (topic, index) in offsets.filter_map(|(log, _)| authorizer.partition_of_log(log)) {
             topics.entry(&topic.name).or_default().push(index);
-            count += 1;
+            bytes += LISTED_PARTITION_BYTES;
         }
     }
+    bytes += topics.keys().map(|name| LISTED_TOPIC_BYTES + name.len()).sum::<usize>();
     let topics = topics.into_iter().map(|(name, partitions)| {
         let topic = OffsetFetchRequestTopics::default().with_name(TopicName(to_wire_string(name)));
         topic.with_partition_indexes(partitions)
     });
-    Owning(topics.collect(), count * LISTED_PARTITION_BYTES)
+    Owning(topics.collect(), bytes)
 }
