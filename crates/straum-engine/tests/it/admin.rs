@@ -1119,12 +1119,12 @@ fn rejected_append_does_not_make_its_predecessor_a_duplicate() {
     };
     journal.append(log, b"p0 LOST");
     assert_eq!(journal.write(&[append(1, Some(0))])[0].offset(), None);
-    journal.append(log, b"p0");
+    journal.shut_down();
     let damaged = destroy(&location, "entry/", b"LOST");
 
     repair(&damaged);
 
-    assert_eq!(damaged.start(false).unwrap().write(&[append(0, None)]), [Outcome::Appended(2)]);
+    assert_eq!(damaged.start(false).unwrap().write(&[append(0, None)]), [Outcome::Appended(1)]);
 }
 
 #[test]
