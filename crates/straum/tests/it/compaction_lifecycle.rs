@@ -297,6 +297,29 @@ async fn compaction_and_fetch_handle_gap_of_billions_of_offsets() {
 }
 
 #[tokio::test]
+async fn empty_batch_for_a_long_gap_ends_before_the_next_record() {
+    let mut broker = OnDiskBroker::new();
+    broker.client.create_topic("t", 1, &COMPACTED).await;
+    let (log, record) =
+        (partition_log_name(broker.server(), "t"), batch(NON_IDEMPOTENT, &[(1, Some("a"), "1")]));
+    append(broker.server(), Append { count: (1 << 31) - 1, ..Append::new(&log, &record) }).await;
+    produce_keyed(&mut broker.client, "t", &[("a", Some("2")), ("b", Some("2"))]).await;
+
+    advance_and_compact(&broker, 1).await;
+
+    let (_, _, records) = broker.client.fetch("t", 0).await;
+    let offsets = |batch: &[u8]| {
+        let base_offset = u64::from_be_bytes(batch[..8].try_into().unwrap());
+        (
+            base_offset,
+            base_offset + u64::from(u32::from_be_bytes(batch[23..27].try_into().unwrap())),
+        )
+    };
+    let offsets: Vec<_> = iter_batches(&records).map(offsets).collect();
+    assert_eq!(offsets, [(0, (1 << 31) - 2), ((1 << 31) - 1, 1 << 31)]);
+}
+
+#[tokio::test]
 async fn unknown_codec_batch_and_later_tombstones_are_retained() {
     let mut broker = OnDiskBroker::new();
     let configs = [COMPACTED[0], COMPACTED[1], ("delete.retention.ms", "0")];

@@ -1,7 +1,7 @@
 //! The second scan of a compaction pass. It rewrites the retained records, keeping their original
 //! batches or merging them into new ones.
 
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 use std::{io, mem};
 
 use straum_engine::{Offset, Payload};
@@ -132,7 +132,7 @@ impl BatchRewriter {
     fn copy_verbatim(&mut self, payload: &Payload<'_>) -> io::Result<()> {
         self.close_batch()?;
         let end = payload.offset + u64::from(payload.count);
-        self.push_batch(payload.bytes.to_vec(), end, payload.time_ms)
+        self.push_batch(payload.bytes.to_vec(), base_offset(payload)..end, payload.time_ms)
     }
 
     /// Adds records of `payload` to batches of up to `max_bytes` before compression.
@@ -196,20 +196,24 @@ impl BatchRewriter {
         let batch =
             codec.recompress(&encode_header(&open.header, open.last_offset_delta()), &open.body)?;
         let time_ms = open.header.max_time_ms.try_into().unwrap_or(open.times_ms[1]);
-        self.push_batch(batch, open.offsets[1] + 1, time_ms)
+        self.push_batch(batch, open.offsets[0]..open.offsets[1] + 1, time_ms)
     }
 
-    /// Appends a batch that also covers the offset gap before it. A gap that is too long is filled
-    /// with empty batches.
-    fn push_batch(&mut self, bytes: Vec<u8>, end: Offset, time_ms: u64) -> io::Result<()> {
-        while end - self.end > MAX_OFFSET_SPAN.into() {
-            let bytes = rebuild_with_records(
-                &encode_header(&batch::EMPTY_HEADER, MAX_OFFSET_SPAN - 1),
-                0,
-                &[],
-            )?;
-            self.finished.push(CompactedBatch { bytes, count: MAX_OFFSET_SPAN, time_ms: 0 });
-            self.end += u64::from(MAX_OFFSET_SPAN);
+    /// Appends a batch that spans `offsets`, and also covers the gap before them. A gap that is too
+    /// long is filled with empty batches.
+    fn push_batch(
+        &mut self,
+        bytes: Vec<u8>,
+        offsets: Range<Offset>,
+        time_ms: u64,
+    ) -> io::Result<()> {
+        let Range { start, end } = offsets;
+        while end - self.end > MAX_OFFSET_SPAN.into() && self.end < start {
+            let count = u32::try_from(start - self.end).unwrap_or(u32::MAX).min(MAX_OFFSET_SPAN);
+            let bytes =
+                rebuild_with_records(&encode_header(&batch::EMPTY_HEADER, count - 1), 0, &[])?;
+            self.finished.push(CompactedBatch { bytes, count, time_ms: 0 });
+            self.end += u64::from(count);
         }
         let count = u32::try_from(end - self.end).map_err(io::Error::other)?;
         self.finished_bytes += bytes.len();
@@ -238,7 +242,7 @@ impl BatchRewriter {
         self.close_batch()?;
         let gap = (self.end < end).then_some(self.end);
         if gap.is_some() {
-            self.push_batch(batch::empty_batch(), end, 0)?;
+            self.push_batch(batch::empty_batch(), end - 1..end, 0)?;
         }
         Ok(gap)
     }
