@@ -122,7 +122,7 @@ impl OwnedFrames {
         }
     }
 
-    /// Removes all payloads at or after offset `end`.
+    /// Removes all payloads at or after offset `end`, and frees their memory.
     pub(crate) fn truncate_from(&mut self, end: Offset) {
         let mut payloads = self.payloads();
         let mut retained = (self.first_offset, self.bytes.len());
@@ -134,6 +134,7 @@ impl OwnedFrames {
         let (next_offset, rest_bytes) = retained;
         self.next_offset = next_offset;
         self.bytes.truncate(self.bytes.len() - rest_bytes);
+        self.bytes.shrink_to_fit();
     }
 }
 
@@ -164,5 +165,20 @@ impl<'a> ChunkPayloadIter<'a> {
         self.offset = offset.checked_add(count.into())?;
         self.time_ms = time_ms;
         Some((Payload { offset, count, time_ms, bytes: payload }, object_size))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::chunk::Chunk;
+
+    #[test]
+    fn truncation_frees_the_removed_payloads() {
+        let mut chunk = Chunk::new(0, 0);
+        (0..10).for_each(|_| chunk.push(&[7; 1_000], None, 1, 0));
+        let mut frames = chunk.copy_frames(&chunk.start_cursor(), &chunk.end_cursor());
+        frames.truncate_from(1);
+        assert_eq!(frames.payloads().count(), 1);
+        assert!(frames.bytes.capacity() < 2_000);
     }
 }

@@ -188,21 +188,21 @@ async fn plan_and_wait(
         let mut plan = FetchPlan::new(fetch, may_wait, share);
         plan.reserved_bytes = mem::take(&mut reserved_bytes);
         plan = plan_next(call, plan, is_linearizable).await?;
-        while !plan.is_complete() {
+        while !plan.is_complete() && !plan.lacks_memory() {
             plan = plan_next(call, plan, is_linearizable).await?;
         }
         if plan.has_unconfirmed_error && !is_linearizable {
             drop(plan);
             Box::pin(call.read_barrier()).await?;
             is_linearizable = true;
+        } else if plan.lacks_memory() {
+            (share_bytes, reserved_bytes) = (Some(plan.share_bytes), plan.needed_bytes);
+            drop(plan); // It would keep records in memory.
+            call.reserve(reserved_bytes).await?;
         } else if let Some(delayed) = plan.delayed.take() {
             drop(plan);
             may_wait = wait_for_records(call, &fetch.request, &delayed, deadline).await?;
             is_linearizable = false;
-        } else if plan.needed_bytes > plan.reserved_bytes {
-            (share_bytes, reserved_bytes) = (Some(plan.share_bytes), plan.needed_bytes);
-            drop(plan); // It would keep records in memory.
-            call.reserve(reserved_bytes).await?;
         } else {
             return Ok(plan);
         }
@@ -310,6 +310,10 @@ impl FetchPlan {
         self.position().0 == self.fetch.request.topics.len()
     }
 
+    fn lacks_memory(&self) -> bool {
+        self.needed_bytes > self.reserved_bytes
+    }
+
     /// Plans the reads of the next partitions, and waits for them if there are too few records.
     fn plan_partitions(mut self: Box<Self>, broker: &Broker, image: &MetadataImage) -> Box<Self> {
         let fetch = Arc::clone(&self.fetch);
@@ -371,9 +375,10 @@ impl FetchPlan {
             self.delay(broker, &logs);
         } else {
             self.delayed = None;
-            if self.is_complete() {
-                self.reserve_memory();
-            }
+        }
+        // An incomplete plan holds its records while other requests take their turns.
+        if self.delayed.is_none() || !self.is_complete() {
+            self.reserve_memory();
         }
         self
     }
