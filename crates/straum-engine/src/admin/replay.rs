@@ -98,9 +98,11 @@ pub(super) fn placeholder_counts(offsets: Range<Offset>) -> impl Iterator<Item =
     })
 }
 
-/// The end of a transaction that a lost entry may already have ended the other way. It counts only if
-/// the next entry confirms its control records.
+/// The end of a transaction after a lost entry. It may have been rejected originally, so it counts
+/// only if the next entry confirms its control records.
 struct DoubtfulEnd {
+    /// Whether the transaction was open when the entry was lost, which may have ended it.
+    is_interrupted: bool,
     logs: Vec<LogId>,
     /// The committed offsets that its staged ones replace, by key.
     replaced_offsets: Vec<(Box<[u8]>, Option<StoredOffset>)>,
@@ -134,7 +136,7 @@ pub(super) struct Replay<'a> {
     stale_version: RegisterVersion,
     /// The transactions that were open when an entry was lost, with their producer and number.
     interrupted: BTreeMap<Box<str>, (ProducerEpoch, u64)>,
-    /// Those of them that the last entry has ended.
+    /// The transactions that the last entry has ended, if the state is degraded.
     doubtful_ends: Vec<DoubtfulEnd>,
     /// The log names that existed or were possible when this was built, by checksum. `None` stands
     /// for several names.
@@ -366,21 +368,28 @@ impl<'a> Replay<'a> {
         };
     }
 
-    /// Describes the end of a transaction, if it has been open since before a lost entry.
     fn doubtful_end(&self, id: &str) -> Option<DoubtfulEnd> {
         let open = self.state.transaction(id)?;
-        self.interrupted.get(id).filter(|identity| **identity == (open.producer, open.number))?;
         let committed = |key: &[u8]| (key.into(), self.state.committed_offsets.get(key).cloned());
         Some(DoubtfulEnd {
+            is_interrupted: self.interrupted.get(id) == Some(&(open.producer, open.number)),
             logs: open.logs.values().map(|(log, _)| *log).collect(),
             replaced_offsets: open.staged.keys().map(|key| committed(key)).collect(),
         })
     }
 
-    /// Undoes the doubtful ends that have no control record, or one in a `discarded` log.
+    /// Undoes the doubtful ends whose control records are all in `discarded` logs. The end of an
+    /// interrupted transaction stands only if it has control records, and none is discarded.
     fn undo_doubtful_ends(&mut self, discarded: &BTreeSet<LogId>) {
-        for DoubtfulEnd { logs, replaced_offsets } in std::mem::take(&mut self.doubtful_ends) {
-            if !logs.is_empty() && !logs.iter().any(|log| discarded.contains(log)) {
+        for end in std::mem::take(&mut self.doubtful_ends) {
+            let DoubtfulEnd { is_interrupted, logs, replaced_offsets } = end;
+            let confirmed = logs.iter().filter(|log| !discarded.contains(log)).count();
+            let stands = if is_interrupted {
+                confirmed > 0 && confirmed == logs.len()
+            } else {
+                confirmed > 0 || logs.is_empty()
+            };
+            if stands {
                 continue;
             }
             self.findings.undecided_logs.extend(logs);

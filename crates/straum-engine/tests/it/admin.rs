@@ -1009,6 +1009,47 @@ fn fenced_commit_does_not_replace_a_lost_abort() {
     }
 }
 
+/// Without its only append, a transaction does not count, so the replay rejects a later timeout.
+#[test]
+fn fenced_commit_does_not_commit_offsets_after_an_earlier_transaction_is_lost() {
+    let (location, mut journal, _) = populate(true, 12, 0);
+    let (log, other, transactional_id) = (&topic_log(1, 0), &topic_log(2, 1), "x");
+    let current = |journal: &Journal| {
+        let state = journal.engine().transaction(transactional_id).unwrap();
+        (
+            TransactionalProducer { transactional_id, producer: state.producer, transaction: 0 },
+            state.number,
+        )
+    };
+    let append = |issuer: TransactionalProducer<'_>, log, payload| {
+        let (id, epoch) = (issuer.producer.id, issuer.producer.epoch);
+        let producer = Some(ProducerSequence { id, epoch, first_sequence: 0 });
+        Command::Append(Append { producer, transaction: Some(0), ..Append::new(log, payload) })
+    };
+    let end = |issuer, is_commit, control_record| {
+        let (bumps_epoch, new_producer_id) = (true, 9);
+        let end =
+            TransactionEnd { issuer, is_commit, bumps_epoch, new_producer_id, control_record };
+        Command::EndTransaction(end)
+    };
+    let (issuer, _) = current(&journal);
+    journal.write(&[append(issuer, other, b"d\x01 LOST")]);
+    journal.write(&[end(issuer, false, b"a\x01")]);
+    let (issuer, transaction) = current(&journal);
+    let stage = Command::StageOffset { issuer, group: "g", log, offset: 1, metadata: b"" };
+    journal.write(&[append(issuer, log, b"d\x01 timed out"), stage]);
+    journal.write(&[end(TransactionalProducer { transaction, ..issuer }, false, b"a\x01")]);
+    assert_eq!(journal.write(&[end(issuer, true, b"c\x01")]), [Outcome::NotInTransaction]);
+    journal.shut_down();
+    let damaged = destroy(&location, "entry/", b"LOST");
+
+    repair(&damaged);
+
+    let repaired = damaged.start(false).unwrap();
+    repaired.contents().assert_subset_of(&journal.contents());
+    assert!(repaired.engine().committed_offset("g", log).is_none());
+}
+
 #[test]
 fn retry_does_not_take_the_offset_of_a_payload_that_a_lost_entry_invalidates() {
     let (location, mut journal, _) = populate(true, 12, 0);
