@@ -466,6 +466,7 @@ impl Groups {
     /// known.
     pub fn subscribed_topics(&self, group: &GroupId, image: &MetadataImage) -> Option<Arc<[Uuid]>> {
         match self.get(group) {
+            Some(group) if group.has_non_consumers() => None,
             Some(AnyGroup::Classic(group)) => group.subscribed_topics(image).map(Arc::from),
             Some(AnyGroup::Consumer(group)) => group.subscribed_topics(),
             Some(AnyGroup::Share(_)) | None => Some(Arc::default()),

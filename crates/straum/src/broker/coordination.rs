@@ -180,13 +180,18 @@ mod tests {
     }
 
     /// Joins a classic member with a version 0 subscription, and syncs an empty assignment.
-    fn join(broker: &mut Broker, id: &GroupId, subscription: &'static [u8]) {
+    fn join(
+        broker: &mut Broker,
+        id: &GroupId,
+        protocol_type: &'static str,
+        metadata: &'static [u8],
+    ) {
         let protocol = JoinGroupRequestProtocol::default();
         let request = JoinGroupRequest::default()
             .with_group_id(id.clone())
             .with_session_timeout_ms(10_000)
-            .with_protocol_type(StrBytes::from_static_str("consumer"))
-            .with_protocols(vec![protocol.with_metadata(Bytes::from_static(subscription))]);
+            .with_protocol_type(StrBytes::from_static_str(protocol_type))
+            .with_protocols(vec![protocol.with_metadata(Bytes::from_static(metadata))]);
         broker.run_in_coordinator(|context| {
             let GroupContext { groups, image, now, .. } = context.group(id).unwrap();
             let joined = groups.join(&request, 0, ClientInfo::default(), image, now);
@@ -251,23 +256,21 @@ mod tests {
 
     #[test]
     fn offsets_of_unsubscribed_topic_expire_in_active_group() {
-        let [consumer, classic, connect] = group_ids(["new", "classic", "connect"]);
-        let mut broker =
-            broker_with_committed_offsets(&["left", "now"], &[&consumer, &classic, &connect]);
-        heartbeat(&mut broker, &consumer, 0, "now");
-        join(&mut broker, &classic, b"\0\0\0\0\0\x01\0\x03now\xff\xff\xff\xff");
-        join(&mut broker, &connect, b"no subscription");
+        let ids @ [consumer, classic, unparsed, connect] =
+            &group_ids(["new", "classic", "unparsed", "connect"]);
+        let mut broker = broker_with_committed_offsets(&["left", "now"], &Vec::from_iter(ids));
+        let subscription = b"\0\0\0\0\0\x01\0\x03now\xff\xff\xff\xff";
+        heartbeat(&mut broker, consumer, 0, "now");
+        join(&mut broker, classic, "consumer", subscription);
+        join(&mut broker, unparsed, "consumer", b"no subscription");
+        join(&mut broker, connect, "connect", subscription);
         expire_offsets_on_day(&mut broker, 6);
-        assert!(
-            [&consumer, &classic].iter().all(|group| committed_topics(&broker, group).len() == 2)
-        );
+        assert!(ids.iter().all(|group| committed_topics(&broker, group).len() == 2));
         expire_offsets_on_day(&mut broker, 7);
-        assert_eq!(committed_topics(&broker, &consumer), ["now"]);
-        assert_eq!(committed_topics(&broker, &classic), ["now"]);
-        assert_eq!(
-            committed_topics(&broker, &connect),
-            ["left", "now"],
-            "its subscription is unknown"
-        );
+        assert_eq!(committed_topics(&broker, consumer), ["now"]);
+        assert_eq!(committed_topics(&broker, classic), ["now"]);
+        for unknown in [unparsed, connect] {
+            assert_eq!(committed_topics(&broker, unknown), ["left", "now"], "{unknown:?}");
+        }
     }
 }
