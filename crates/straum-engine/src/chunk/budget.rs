@@ -81,9 +81,10 @@ impl LogBudget {
         self.spent_bytes
     }
 
-    /// Returns the cost of `payloads` payloads that total `bytes`, capped at the remaining budget.
-    pub(crate) fn capped_cost(&self, payloads: u64, bytes: u64) -> u64 {
-        self.remaining_bytes.min(bytes.saturating_add(payloads.saturating_mul(self.overhead_bytes)))
+    /// Lowers the budget to the cost of `payloads` payloads that total `bytes`, if it is higher.
+    pub(crate) fn limit_to(&mut self, payloads: u64, bytes: u64) {
+        let cost = bytes.saturating_add(payloads.saturating_mul(self.overhead_bytes));
+        self.remaining_bytes = self.remaining_bytes.min(cost);
     }
 
     /// Returns whether no further payload fits, however small.

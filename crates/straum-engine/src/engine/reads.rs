@@ -169,7 +169,9 @@ impl<F: FileSystem> Engine<F> {
             && let Some(storage) = storage
         {
             let offsets = log.first_offset_in_memory() - from;
-            budget.spend(log_budget.capped_cost(offsets, log.cold_bytes()));
+            // A new segment also has payloads that are still in memory, and are not charged.
+            log_budget.limit_to(offsets, log.cold_bytes());
+            budget.spend(log_budget.remaining_bytes());
             return Some(ReadPlan::from_cold_storage(
                 storage,
                 log.cold_log_id(slot),

@@ -127,6 +127,19 @@ fn reads_from_a_truncated_segment_stay_within_their_budget() {
 }
 
 #[test]
+fn read_from_a_segment_is_limited_to_what_it_is_charged() {
+    let mut engine = open(&SimulatedFileSystem::new(1), options(60_000));
+    for step in 0..1_000 {
+        engine.append(if step == 0 { "a" } else { "filler" }, &[7; 1_000]).unwrap();
+        engine.sync(now(step)).unwrap();
+    }
+    let mut budget = ReadBudget::new(100_000, 0);
+    let plan = engine.read("a", 0, 50_000, &mut budget).unwrap();
+    assert!(plan.needs_io());
+    assert_eq!((plan.size_bytes(), budget.remaining_bytes()), (1_000, 99_000));
+}
+
+#[test]
 fn search_of_missing_log_returns_none() {
     let engine = open(&SimulatedFileSystem::new(1), options(512));
     assert!(engine.search("k", SearchTarget::Time(0)).is_none());
