@@ -130,6 +130,8 @@ pub(super) struct Replay<'a> {
     is_forked: bool,
     /// Whether a command of the last entry was rejected, other than as a duplicate.
     has_rejection: bool,
+    /// Whether the last entry has a command whose appends depend on the state.
+    has_conditional_append: bool,
     /// The register versions that lost entries assigned.
     lost_versions: Vec<Range<RegisterVersion>>,
     /// The latest register version before the last lost entry.
@@ -164,6 +166,7 @@ impl<'a> Replay<'a> {
             is_degraded: false,
             is_forked: false,
             has_rejection: false,
+            has_conditional_append: false,
             lost_versions: Vec::new(),
             stale_version: 0,
             interrupted: BTreeMap::new(),
@@ -362,6 +365,8 @@ impl<'a> Replay<'a> {
         if let Some(key) = assumed_producer.filter(|_| !matches!(outcome, Outcome::Appended(_))) {
             self.state.remove_producer(key);
         }
+        self.has_conditional_append |= matches!(command, Command::EndTransaction(_))
+            || append.is_some_and(|append| append.producer.is_some());
         self.has_rejection |= match command {
             Command::EndTransaction(_) => !matches!(outcome, Outcome::ProducerAssigned(_)),
             _ => append.is_some() && outcome.offset().is_none(),
@@ -446,6 +451,7 @@ impl<'a> Replay<'a> {
         if let ShareAction::Archive { dead_letters, .. } = &mut command.action
             && let Some(dead_letters) = dead_letters.take()
         {
+            self.has_conditional_append = true;
             self.prepare_log(dead_letters.log);
             self.state.append_dead_letters(dead_letters);
         }
@@ -509,7 +515,7 @@ impl<'a> Replay<'a> {
         // A command that is rejected only now has appended payloads that nothing records.
         self.findings.has_unknown_losses |=
             effects.is_none() && self.is_degraded && self.has_rejection;
-        let is_plausible = !self.findings.has_unknown_losses;
+        let is_plausible = !self.findings.has_unknown_losses && !self.has_conditional_append;
         let (mut discarded, mut unconfirmed) = (BTreeMap::new(), recorded.clone());
         for (name, log, end) in self.state.logs.last_appended() {
             let is_confirmed = match effects {
@@ -558,7 +564,7 @@ impl<'a> Replay<'a> {
                 self.has_last_version && effects.last_version != self.state.last_version;
             (self.state.last_version, self.has_last_version) = (effects.last_version, true);
         }
-        self.has_rejection = false;
+        (self.has_rejection, self.has_conditional_append) = (false, false);
         self.publish();
     }
 

@@ -42,8 +42,8 @@ pub(super) struct IndexedAbort {
 /// nothing, and may run while brokers use the storage.
 ///
 /// # Errors
-/// Fails if the storage is inaccessible, has no journal, or has another format version. Damage is
-/// not an error.
+/// Fails if the storage is inaccessible, has no journal, has another format version, or changes
+/// faster than it can be read. Damage is not an error.
 pub fn verify(
     storage: &Storage,
     format: &RecordFormat,
@@ -58,6 +58,10 @@ pub fn verify(
             Assessment { view, format: format.clone(), findings, corrupt_objects, aborts };
         assessment.scan(&mut intact, progress)?;
         let damage = &assessment.findings.damage;
+        let is_lasting = damage.iter().any(|damage| previous_damage.contains(damage));
+        if round == MAX_ROUNDS && !damage.is_empty() && !is_lasting {
+            return Err(super::AdminError::InUse);
+        }
         if damage.is_empty() || *damage == previous_damage || round == MAX_ROUNDS {
             assessment.rebuild_from_journal(&mut intact)?;
             assessment.attach_better_prefixes();

@@ -136,6 +136,12 @@ impl View {
             replay.handle(JournalItem::Damage(Damage::new("the journal", problem)));
             replay.handle(JournalItem::OpenEnd);
         }
+        // A WAL segment is sorted only once it has a successor, but it may outlast that.
+        if listing.wal_segments.last().is_some_and(|last| *last < sorted_end) {
+            let name = wal_segment_name(replay.end.position.max(sorted_end));
+            replay.handle(JournalItem::Damage(Damage::new(name, "is missing")));
+            replay.handle(JournalItem::OpenEnd);
+        }
         replay.reached = replay.reached.max(sorted_end);
         replay.finish();
         catalog.check_later_segments(&replay.state, start.position)?;

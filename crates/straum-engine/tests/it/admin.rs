@@ -248,7 +248,9 @@ fn campaign_with_retries_and_lost_entries() {
         let (expected, intact) = (journal.contents(), location.files());
         let entries: Vec<_> = intact.keys().filter(|name| name.starts_with("entry/")).collect();
         let entries = &entries[entries.len() - 14..entries.len() - 2];
-        for lost in entries.windows(1).chain(entries.windows(2)) {
+        // Nothing confirms an entry between two lost ones.
+        let around = entries.windows(3).map(|three| vec![three[0], three[2]]);
+        for lost in entries.windows(1).chain(entries.windows(2)).map(<[_]>::to_vec).chain(around) {
             println!("seed {seed}: {lost:?}");
             let mut files = intact.clone();
             files.retain(|name, _| !lost.contains(&name));
@@ -1051,6 +1053,28 @@ fn fenced_commit_does_not_commit_offsets_after_an_earlier_transaction_is_lost() 
 }
 
 #[test]
+fn fenced_append_in_the_last_entry_does_not_move_a_payload() {
+    let (location, mut journal, _) = populate(true, 12, 0);
+    let (log, transactional_id) = (&topic_log(1, 0), "x");
+    let state = journal.engine().transaction(transactional_id).unwrap();
+    let zombie = state.producer;
+    let fence = Command::InitProducer {
+        transactional_id,
+        timeout_ms: 1,
+        new_producer_id: 9,
+        expected: None,
+        observed: Some((zombie, state.number)),
+    };
+    journal.write(&[fence, Command::SetRegister { name: "LOST", value: None }]);
+    let producer = Some(ProducerSequence { id: zombie.id, epoch: zombie.epoch, first_sequence: 0 });
+    let fenced = Append { producer, transaction: Some(0), ..Append::new(log, b"d\x01") };
+    let outcomes = journal.write(&[fenced, Append::new(log, b"p0")].map(Command::Append));
+    assert_eq!(outcomes, [Outcome::Fenced, Outcome::Appended(0)]);
+
+    check_corrupt(&destroy(&location, "entry/", b"LOST"), &journal.contents(), false, true);
+}
+
+#[test]
 fn retry_does_not_take_the_offset_of_a_payload_that_a_lost_entry_invalidates() {
     let (location, mut journal, _) = populate(true, 12, 0);
     let (log, transactional_id) = (&topic_log(1, 0), "x");
@@ -1269,6 +1293,21 @@ fn corrupt_trailer_does_not_hide_that_the_next_segment_is_missing() {
     assert!(verify(&corrupt).has_unknown_losses);
     let copied = copy(&corrupt, &Location::new(true, &Files::new()));
     assert!(matches!(copied, Err(AdminError::CorruptSource(_))), "{copied:?}");
+}
+
+#[test]
+fn corrupt_trailer_does_not_hide_that_the_last_wal_segment_is_missing() {
+    let (location, mut journal, _) = populate(false, 12, 0);
+    while !location.files().keys().any(|name| name.contains(".sorted")) {
+        journal.append(&topic_log(1, 0), &[b'p'; 300]);
+    }
+    let mut files = location.files();
+    files.pop_last();
+    assert!(files.keys().any(|name| name.contains(".wal")), "large payloads retain their segment");
+
+    let report = verify(&with_corrupt_trailer(&Location::new(false, &files), 1));
+
+    assert!(report.has_unknown_losses, "{report:?}");
 }
 
 #[test]
