@@ -85,6 +85,7 @@ pub(crate) async fn handle(
         }
         if let Some(keys) = resource.configuration_keys.as_ref().filter(|keys| !keys.is_empty()) {
             configs.retain(|config| keys.binary_search(&config.name).is_ok());
+            configs.shrink_to_fit(); // Only the retained ones are charged.
         }
         result.with_configs(configs)
     };

@@ -30,7 +30,7 @@ const MAX_REQUESTS: usize = 64;
 
 /// Ranges smaller than this, in bytes, are copied, because a slice would keep the whole block in
 /// memory.
-const COPY_THRESHOLD_BYTES: usize = 64 * 1024;
+const COPY_THRESHOLD_BYTES: usize = 256 * 1024;
 
 /// An object location and a block index within that object.
 pub(super) type BlockId = (ObjectLocation, u64);
