@@ -30,6 +30,10 @@ const DELAY_PER_RECORD: Duration = Duration::from_millis(1);
 /// The number of consecutive empty polls that ends the final polls.
 const MAX_EMPTY_POLLS: usize = 50;
 
+/// The same for `read_committed` after faults, about 20 seconds. A new coordinator may give a
+/// transaction's producer ten seconds to return before it aborts the transaction.
+const MAX_EMPTY_POLLS_AFTER_FAILOVER: usize = 100;
+
 /// Consumes all logs until the workload ends, optionally with `read_committed` isolation.
 pub(super) fn consume(run: &SharedRunState, read_committed: bool, seed: u64) {
     let mut rng = Rng::with_seed(seed);
@@ -105,8 +109,11 @@ fn consume_to_end(
     let mut client = Client::new(run);
     let keys = run.surviving_log_keys().into_iter();
     let mut positions: Vec<(KeyId, Offset)> = keys.map(|key| (key, 0)).collect();
+    let may_wait_for_abort = caller.read_committed && !run.state().history.faults.is_empty();
+    let max_empty_polls =
+        if may_wait_for_abort { MAX_EMPTY_POLLS_AFTER_FAILOVER } else { MAX_EMPTY_POLLS };
     let mut empty_polls = 0;
-    while empty_polls < MAX_EMPTY_POLLS {
+    while empty_polls < max_empty_polls {
         if run.is_past_deadline() {
             return false;
         }
