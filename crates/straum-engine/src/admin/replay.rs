@@ -386,7 +386,7 @@ impl<'a> Replay<'a> {
     /// Undoes the doubtful ends whose control records are all in `discarded` logs. The end of an
     /// interrupted transaction stands only if it has control records, and none is discarded.
     fn undo_doubtful_ends(&mut self, discarded: &BTreeSet<LogId>) {
-        for end in std::mem::take(&mut self.doubtful_ends) {
+        for end in std::mem::take(&mut self.doubtful_ends).into_iter().rev() {
             let DoubtfulEnd { is_interrupted, logs, replaced_offsets } = end;
             let confirmed = logs.iter().filter(|log| !discarded.contains(log)).count();
             let stands = if is_interrupted {
@@ -512,9 +512,10 @@ impl<'a> Replay<'a> {
     fn settle(&mut self, effects: Option<&EntryEffects>) {
         let recorded: BTreeSet<_> =
             effects.iter().flat_map(|effects| effects.log_ends.iter().copied()).collect();
-        // A command that is rejected only now has appended payloads that nothing records.
-        self.findings.has_unknown_losses |=
-            effects.is_none() && self.is_degraded && self.has_rejection;
+        // A command that is rejected only now has appended payloads that nothing records. So has the
+        // end of a transaction whose only write to a log is lost.
+        let may_fall_short = self.has_rejection || !self.doubtful_ends.is_empty();
+        self.findings.has_unknown_losses |= effects.is_none() && self.is_degraded && may_fall_short;
         let is_plausible = !self.findings.has_unknown_losses && !self.has_conditional_append;
         let (mut discarded, mut unconfirmed) = (BTreeMap::new(), recorded.clone());
         for (name, log, end) in self.state.logs.last_appended() {
@@ -538,9 +539,12 @@ impl<'a> Replay<'a> {
         let logs = discarded.keys().filter_map(|name| Some(self.state.logs.get(name)?.id));
         self.undo_doubtful_ends(&logs.collect());
         for (name, end) in discarded {
-            if let Some(log) = self.state.logs.get_mut(&name) {
-                log.rewind(log.high_watermark);
-                let id = log.id;
+            if let Some((slot, _)) = self.state.logs.find(&name)
+                && let Some(log) = self.state.logs.get_by_slot_mut(slot)
+            {
+                let (id, confirmed_end) = (log.id, log.high_watermark);
+                log.rewind(confirmed_end);
+                self.state.rewind_transactions(slot, confirmed_end);
                 self.forget_producers(id);
             }
             if effects.is_none() || name.ends_with(ABORTED_INDEX_SUFFIX) {

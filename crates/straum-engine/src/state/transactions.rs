@@ -554,6 +554,17 @@ impl State {
         }
     }
 
+    /// Makes the open transactions forget the log in `slot` if they began there at offset `from` or
+    /// later. A repair calls this when it discards those payloads.
+    pub(crate) fn rewind_transactions(&mut self, slot: u32, from: Offset) {
+        let began = (slot, from)..=(slot, Offset::MAX);
+        for (_, id) in self.logs.unstable.open.extract_if(began, |_, _| true) {
+            if let Some(open) = self.transactions.get_mut(&*id) {
+                open.logs.remove(&slot);
+            }
+        }
+    }
+
     /// Rebuilds the indexes that are derived from the transactions after a restore.
     pub(crate) fn rebuild_transaction_indexes(&mut self) {
         for (id, current) in self.transactions.range(..) {

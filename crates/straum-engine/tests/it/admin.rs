@@ -1053,6 +1053,33 @@ fn fenced_commit_does_not_commit_offsets_after_an_earlier_transaction_is_lost() 
 }
 
 #[test]
+fn discarded_entry_does_not_set_the_first_offset_of_a_transaction() {
+    let (location, mut journal, _) = populate(true, 12, 0);
+    let (log, transactional_id) = (&topic_log(1, 0), "x");
+    let producer = journal.engine().transaction(transactional_id).unwrap().producer;
+    let append = |id, first_sequence, payload| Append {
+        producer: Some(ProducerSequence { id, epoch: producer.epoch, first_sequence }),
+        transaction: (id == producer.id).then_some(0),
+        ..Append::new(log, payload)
+    };
+    let retried = Command::Append(Append { count: 5, ..append(77, 0, b"p0") });
+    journal.write(&[retried]);
+    journal.append(log, b"p0 LOST");
+    journal.write(&[retried, Command::Append(append(producer.id, 0, b"d\x01"))]);
+    journal.write(&[Command::Append(append(producer.id, 1, b"d\x01"))]);
+    journal.write(&[Command::EndTransaction(TransactionEnd {
+        issuer: TransactionalProducer { transactional_id, producer, transaction: 0 },
+        is_commit: false,
+        bumps_epoch: true,
+        new_producer_id: 9,
+        control_record: b"a\x01",
+    })]);
+    journal.shut_down();
+
+    check_corrupt(&destroy(&location, "entry/", b"LOST"), &journal.contents(), false, false);
+}
+
+#[test]
 fn fenced_append_in_the_last_entry_does_not_move_a_payload() {
     let (location, mut journal, _) = populate(true, 12, 0);
     let (log, transactional_id) = (&topic_log(1, 0), "x");
