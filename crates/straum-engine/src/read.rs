@@ -80,6 +80,16 @@ impl ChunkSlice {
         Self::Shared { chunk: Arc::new(chunk), from, to }
     }
 
+    /// Shares a range of a chunk, or copies it if it is small. Callers charge only for the range, so
+    /// it must not keep much more in memory.
+    pub(crate) fn new(chunk: Arc<Chunk>, from: ChunkCursor, to: ChunkCursor) -> Self {
+        if (to.pos - from.pos) as usize * 2 < chunk.frames().len() {
+            Self::Copied(chunk.copy_frames(&from, &to))
+        } else {
+            Self::Shared { chunk, from, to }
+        }
+    }
+
     /// Returns whether any of the frames holds only a reference to its payload.
     pub(crate) fn has_refs(&self) -> bool {
         let mut payloads = self.payloads();
@@ -125,7 +135,9 @@ impl ChunkSlice {
 
     pub(crate) fn truncate_from(&mut self, end: Offset) {
         match self {
-            Self::Shared { chunk, to, .. } => *to = chunk.seek(end),
+            Self::Shared { chunk, from, .. } => {
+                *self = Self::new(Arc::clone(chunk), *from, chunk.seek(end))
+            }
             Self::Copied(frames) => frames.truncate_from(end),
         }
     }

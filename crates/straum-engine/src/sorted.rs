@@ -311,12 +311,7 @@ fn push_chunk(
         return from;
     }
     let next = chunk.offset_at(&to);
-    // The budget covers only the slice, so a small one must not keep the whole chunk in memory.
-    payloads.push(if (to.pos - start.pos) as usize * 2 < chunk.frames().len() {
-        ChunkSlice::Copied(chunk.copy_frames(&start, &to))
-    } else {
-        ChunkSlice::Shared { chunk: Arc::new(chunk), from: start, to }
-    });
+    payloads.push(ChunkSlice::new(Arc::new(chunk), start, to));
     next
 }
 
@@ -345,11 +340,15 @@ mod tests {
 
     #[test]
     fn small_read_does_not_keep_its_chunk_in_memory() {
-        let (mut chunk, mut payloads) = (Chunk::new(0, 0), LocatedPayloads::default());
-        (0..100).for_each(|number| chunk.push(&[number; 100], None, 1, 0));
-        assert_eq!(push_chunk(chunk, 7, &mut LogBudget::strict(100, 0), &mut payloads), 8);
-        let payloads = payloads.read_all().unwrap();
-        assert!(payloads.iter().map(|it| (it.offset, it.bytes)).eq([(7, &[7; 100][..])]));
-        assert!(payloads.chunk_slices().all(|slice| matches!(slice, ChunkSlice::Copied(_))));
+        for max_bytes in [100, 9_000] {
+            let (mut chunk, mut payloads) = (Chunk::new(0, 0), LocatedPayloads::default());
+            (0..100).for_each(|number| chunk.push(&[number; 100], None, 1, 0));
+            let next = push_chunk(chunk, 7, &mut LogBudget::strict(max_bytes, 0), &mut payloads);
+            assert_eq!(next, 7 + max_bytes / 100);
+            payloads.truncate_from(8);
+            let payloads = payloads.read_all().unwrap();
+            assert!(payloads.iter().map(|it| (it.offset, it.bytes)).eq([(7, &[7; 100][..])]));
+            assert!(payloads.chunk_slices().all(|slice| matches!(slice, ChunkSlice::Copied(_))));
+        }
     }
 }

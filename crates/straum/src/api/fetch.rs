@@ -376,8 +376,10 @@ impl FetchPlan {
         } else {
             self.delayed = None;
         }
-        // An incomplete plan holds its records while other requests take their turns.
-        if self.delayed.is_none() || !self.is_complete() {
+        // Other requests take their turns before this one continues, so it holds nothing uncharged.
+        if self.delayed.is_some() && self.is_complete() {
+            self.drop_records();
+        } else {
             self.reserve_memory();
         }
         self
@@ -434,9 +436,13 @@ impl FetchPlan {
         if memory.try_grow(self.needed_bytes.saturating_sub(self.reserved_bytes)) {
             self.reserved_bytes = self.reserved_bytes.max(self.needed_bytes);
         } else {
-            let partitions = self.topics.iter_mut().flat_map(|topic| &mut topic.partitions);
-            partitions.for_each(|partition| partition.records = None);
+            self.drop_records();
         }
+    }
+
+    fn drop_records(&mut self) {
+        let partitions = self.topics.iter_mut().flat_map(|topic| &mut topic.partitions);
+        partitions.for_each(|partition| partition.records = None);
     }
 }
 
