@@ -136,7 +136,7 @@ impl ChunkSlice {
     pub(crate) fn truncate_from(&mut self, end: Offset) {
         match self {
             Self::Shared { chunk, from, .. } => {
-                *self = Self::new(Arc::clone(chunk), *from, chunk.seek(end))
+                *self = Self::new(Arc::clone(chunk), *from, chunk.seek(end));
             }
             Self::Copied(frames) => frames.truncate_from(end),
         }
