@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::{ColdLogId, ColdStorage, Payloads};
 use crate::chunk::threshold::{PayloadMatch, SearchThreshold};
 use crate::errors::{ReadError, SearchError};
+use crate::offset::Offset;
 
 /// The payload that a search looks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,8 +82,7 @@ impl SearchPlan {
         if let SearchTarget::BytesFromEnd(bytes) = self.target
             && let Some(in_prefix) = self.in_prefix
         {
-            let found = search_from_end(in_prefix, self.in_log, bytes);
-            return found.map_err(|error| SearchError { error, searched_to: 0 });
+            return search_from_end(in_prefix, self.in_log, bytes);
         }
         if self.target == SearchTarget::MaxTime {
             let mut max_time_ms = 0;
@@ -110,9 +110,16 @@ fn search_from_end(
     mut in_prefix: LogSearch,
     in_log: LogSearch,
     bytes: u64,
-) -> Result<Option<PayloadMatch>, ReadError> {
+) -> Result<Option<PayloadMatch>, SearchError> {
     let end_bytes = in_log.end_bytes;
-    let found = in_log.execute()?;
+    let start_offset = in_log.cold.as_ref().map_or(Offset::MAX, |(_, log)| log.start_offset);
+    let found = in_log.execute().map_err(|mut failed| {
+        // The prefix is ruled out only if a payload after it is.
+        if failed.searched_to <= start_offset {
+            failed.searched_to = 0;
+        }
+        failed
+    })?;
     let log_bytes = found.map_or(0, |found| end_bytes.saturating_sub(found.bytes_before));
     if log_bytes >= bytes {
         return Ok(found);

@@ -129,3 +129,22 @@ fn damage_fails_only_its_own_range_and_is_dropped_once_dead() {
         assert_eq!(read_from(&engine, "sparse", 0, u64::MAX).unwrap().len(), 2);
     }
 }
+
+#[test]
+fn failed_search_by_size_rules_out_a_compacted_prefix_only_if_it_got_past_its_end() {
+    for distance in [0, 3] {
+        let (_, mut engine, name) = corrupt_journal(Damage::Payload, 5);
+        let first = unreadable_offsets(&engine, &name)[0];
+        let (id, prefix, end) =
+            (engine.bounds("kept").unwrap().id, "kept\0copies/1", first - distance);
+        let count = end.try_into().unwrap();
+        engine.apply(&Command::Append(Append { count, ..Append::new(prefix, b"p") })).unwrap();
+        run_maintenance(&mut engine);
+        engine.apply(&Command::Compact { log: "kept", id, prefix, end, checkpoint: b"" }).unwrap();
+        engine.sync(now(1_000)).unwrap();
+
+        let search = engine.search("kept", SearchTarget::BytesFromEnd((OFFSETS - first) * 30));
+        let searched_to = search.unwrap().execute_with_progress().unwrap_err().searched_to;
+        assert_eq!(searched_to, if distance == 0 { 0 } else { first });
+    }
+}
