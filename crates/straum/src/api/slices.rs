@@ -45,7 +45,7 @@ struct SlicedRead<I, T, F> {
     read: F,
     context: RequestContext,
     scope: Arc<RequestScope>,
-    /// The memory that is reserved for the next output, in bytes.
+    /// The memory that is reserved for the next outputs, in bytes.
     prepaid_bytes: usize,
     /// The memory that the next output needs in addition, in bytes.
     missing_bytes: usize,
@@ -78,7 +78,7 @@ impl<I, T: Weighed, F> SlicedRead<I, T, F> {
                 self.missing_bytes = missing_bytes;
                 break;
             }
-            self.prepaid_bytes = 0;
+            self.prepaid_bytes = self.prepaid_bytes.saturating_sub(bytes);
             self.outputs.push(output);
             self.inputs.next();
             if Instant::now() >= deadline {
@@ -90,9 +90,15 @@ impl<I, T: Weighed, F> SlicedRead<I, T, F> {
 
     /// Waits for the memory of the next slice. Returns `false` if the read is complete.
     async fn prepare_slice(&mut self, call: &ApiCall) -> Result<bool, CloseConnection> {
-        call.expect_elements(self.scope.memory.bytes() / BYTES_PER_ELEMENT);
-        call.reserve(self.missing_bytes).await?;
-        self.prepaid_bytes += std::mem::take(&mut self.missing_bytes);
+        let memory = &self.scope.memory;
+        call.expect_elements(memory.bytes() / BYTES_PER_ELEMENT);
+        if self.missing_bytes > 0 {
+            // Requests that wait for one output at a time neither finish nor count as deadlocked.
+            let step_bytes = (memory.bytes() / 4).min(memory.max_growth_bytes() / 2);
+            let bytes = std::mem::take(&mut self.missing_bytes).max(step_bytes);
+            call.reserve(bytes).await?;
+            self.prepaid_bytes += bytes;
+        }
         Ok(self.inputs.len() > 0)
     }
 }

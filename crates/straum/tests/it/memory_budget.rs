@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::alter_configs_request::AlterConfigsResource;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
@@ -325,6 +326,21 @@ async fn request_that_cannot_fit_closes_only_its_connection() {
     assert!(Client::new(&server).try_call(&many_elements, 4).await.is_none());
     assert_eq!(Client::new(&server).produce("t", batch_of(1)).await.error_code, 0);
     wait_until(|| server.limits.memory.usage().used_bytes < CONNECTION_BYTES).await;
+}
+
+#[tokio::test]
+async fn large_describes_that_do_not_fit_together_finish_or_are_closed() {
+    let server = small_server();
+    let (mut admin, mut resources) = (Client::new(&server), Vec::new());
+    for topic in (0..1_200).map(|number| format!("t{number}")) {
+        admin.create_topic(&topic, 1, &[]).await;
+        let resource = DescribeConfigsResource::default().with_configuration_keys(None);
+        resources.push(resource.with_resource_type(2).with_resource_name(str_bytes(&topic)));
+    }
+    let request = DescribeConfigsRequest::default().with_resources(resources);
+    let describes = (0..12).map(|_| async { Client::new(&server).try_call(&request, 4).await });
+    let responses = timeout(TIMEOUT, join_all(describes)).await.unwrap();
+    assert!(responses.iter().any(Option::is_some));
 }
 
 #[tokio::test]
