@@ -141,9 +141,10 @@ impl Command {
     }
 
     /// Runs the subcommand to completion, and returns the exit code that its help documents.
-    pub fn run(self) -> ExitCode {
+    /// `heap_bytes` returns the allocated memory of the process.
+    pub fn run(self, heap_bytes: fn() -> usize) -> ExitCode {
         let succeeded = match self {
-            Self::Serve(settings) => return serve::run(&settings),
+            Self::Serve(settings) => return serve::run(&settings, heap_bytes),
             Self::Storage(args) => return storage::run(&args),
             Self::Topic(args) => return admin::run(args),
             Self::Group(args) => return admin::run(args),

@@ -65,11 +65,11 @@ const DATABASE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_START_ATTEMPTS: u32 = 5;
 
 /// Runs a broker until it receives SIGTERM or SIGINT, or fails.
-pub(super) fn run(settings: &Settings) -> ExitCode {
+pub(super) fn run(settings: &Settings, heap_bytes: fn() -> usize) -> ExitCode {
     allocator::configure(settings.memory().total_bytes);
     let log_guard = logging::init(settings);
     info!(version = %env!("CARGO_PKG_VERSION"), "starting Straum");
-    match start_and_serve(settings) {
+    match start_and_serve(settings, heap_bytes) {
         Ok(()) => {
             info!("shutdown complete");
             ExitCode::SUCCESS
@@ -99,7 +99,7 @@ fn restart() -> io::Error {
     command.arg0(name).args(arguments).env("STRAUM_SERVER_EXISTING", "true").exec()
 }
 
-fn start_and_serve(settings: &Settings) -> Result<(), ServeError> {
+fn start_and_serve(settings: &Settings, heap_bytes: fn() -> usize) -> Result<(), ServeError> {
     let memory = settings.memory();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
@@ -131,6 +131,9 @@ fn start_and_serve(settings: &Settings) -> Result<(), ServeError> {
     };
     let (broker, stopped) = BrokerHandle::start(broker, metrics.clone())?;
     let mut server = ServerState::new(broker, metrics, max_connections);
+    let max_heap_bytes =
+        if settings.uses_memory_store() { usize::MAX } else { memory.heap_bytes() };
+    server.limits.memory.limit_heap(heap_bytes, max_heap_bytes);
     server.has_partition_metrics = settings.partition_metrics;
     server.large_requests = Some(large_requests.handle().clone());
     if settings.oauth_keys.is_some() {

@@ -269,11 +269,12 @@ fn measure_broker(broker: &Broker) -> Measurements {
 #[rustfmt::skip] // One metric per line.
 fn measure_server(server: &ServerState, out: &mut Measurements) {
     let (health, budget) = (server.broker.health(), &server.limits.memory);
-    let MemoryUsage { used_bytes, waiting_requests, evictions } = budget.usage();
+    let MemoryUsage { used_bytes, waiting_requests, evictions, heap_bytes } = budget.usage();
     out.add("straum_writes_blocked", u8::from(health.write_failure().is_some()), "1 while the broker cannot append records because its disk is full or its storage does not accept writes, and otherwise 0");
     out.add("straum_corrupt_reads_total", health.corrupt_reads(), "Reads by clients and by background maintenance that met a corrupt, truncated or missing file or object");
     out.add("straum_client_memory_bytes", used_bytes, "Memory reserved for connections, requests and responses, in bytes");
     out.add("straum_client_memory_limit_bytes", budget.capacity_bytes(), "The share of `--memory` for connections, requests and responses, in bytes");
+    out.add("straum_heap_bytes", heap_bytes, "Memory that the broker has allocated, in bytes. Requests wait as it nears `--memory`");
     out.add("straum_requests_waiting_for_memory", waiting_requests, "Requests that wait for memory");
     out.add("straum_memory_evictions_total", evictions, "Connections that were closed because other clients needed their memory");
     out.add("straum_log_lines_dropped_total", DROPPED_LINES.load(Ordering::Relaxed), "Log lines, including audit events, that were dropped because stderr was not read fast enough");

@@ -1,4 +1,4 @@
-//! The memory budget for connections, requests and responses. It only counts bytes.
+//! The memory budget for connections, requests and responses.
 //!
 //! A request reserves memory before it uses it, and waits if there is too little. It may need more
 //! later, as for decompression. Three rules keep requests from blocking each other:
@@ -15,6 +15,9 @@
 //! Heartbeats must get through regardless, so a connection's requests are exempt from admission
 //! while they take no more memory than the connection itself. The connection limit leaves room for
 //! that.
+//!
+//! Reservations are estimates. In case one is too low, memory counts as free only if the heap has
+//! room for it, too: see [`MemoryBudget::limit_heap`].
 //!
 //! A client is a principal on a host.
 
@@ -66,6 +69,10 @@ const PRIORITY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a request waits to grow before it fails: the clients' default `request.timeout.ms`.
 const GROWTH_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// When the heap is full, requests count as up to this many times their reservations. Without a
+/// bound, a heap that something else has filled would stop all requests.
+const MAX_UNDERESTIMATE: usize = 16;
 
 /// The reason why a request cannot have more memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -124,6 +131,8 @@ pub struct MemoryUsage {
     pub waiting_requests: usize,
     /// The number of connections that have been evicted.
     pub evictions: u64,
+    /// The allocated memory of the whole process, in bytes, or 0 if it is not measured.
+    pub heap_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -134,6 +143,8 @@ struct Ledger {
     idle_bytes: usize,
     /// The part of `used_bytes` that was reserved to receive requests.
     received_bytes: usize,
+    heap_bytes: fn() -> usize,
+    max_heap_bytes: usize,
     clients: Slab<ClientEntry>,
     client_ids: HashMap<String, usize>,
     connections: Slab<ConnectionEntry>,
@@ -248,6 +259,8 @@ impl MemoryBudget {
             used_bytes: 0,
             idle_bytes: 0,
             received_bytes: 0,
+            heap_bytes: || 0,
+            max_heap_bytes: usize::MAX,
             clients: Slab::new(),
             client_ids: HashMap::new(),
             connections: Slab::new(),
@@ -261,6 +274,13 @@ impl MemoryBudget {
             evictions: 0,
         };
         Arc::new(Self { capacity_bytes, ledger: Mutex::new(ledger), pinned })
+    }
+
+    /// Makes memory scarce as `heap_bytes`, the allocated memory of the process, nears `max_bytes`,
+    /// whatever has been reserved. Requests then wait, shrink and are evicted as usual.
+    pub fn limit_heap(&self, heap_bytes: fn() -> usize, max_bytes: usize) {
+        let mut ledger = self.lock();
+        (ledger.heap_bytes, ledger.max_heap_bytes) = (heap_bytes, max_bytes);
     }
 
     /// Returns how many idle connections of `connection_bytes` each a budget has room for, beside
@@ -305,6 +325,7 @@ impl MemoryBudget {
             used_bytes: ledger.used_bytes,
             waiting_requests: ledger.waiters.len(),
             evictions: ledger.evictions,
+            heap_bytes: (ledger.heap_bytes)(),
         }
     }
 
@@ -351,8 +372,18 @@ impl Ledger {
         }
     }
 
-    fn free_bytes(&self) -> usize {
-        self.capacity_bytes.saturating_sub(self.used_bytes)
+    /// Returns the memory that is not reserved, but that a connection cannot have because the heap
+    /// has no room for it. It is attributed to the requests of the other connections.
+    fn unreserved_bytes(&self, connection: usize) -> usize {
+        let room_bytes = self.max_heap_bytes.saturating_sub((self.heap_bytes)());
+        let others_bytes = self.used_bytes - self.idle_bytes - self.connections[connection].bytes;
+        let lacking_bytes =
+            self.capacity_bytes.saturating_sub(self.used_bytes).saturating_sub(room_bytes);
+        lacking_bytes.min(others_bytes * (MAX_UNDERESTIMATE - 1))
+    }
+
+    fn free_bytes(&self, connection: usize) -> usize {
+        self.capacity_bytes.saturating_sub(self.used_bytes + self.unreserved_bytes(connection))
     }
 
     /// Returns the memory that a connection's client and the connection itself hold.
@@ -366,18 +397,19 @@ impl Ledger {
         let (client_bytes, connection_bytes) = self.weights(connection);
         let (client_bytes, connection_bytes) = (client_bytes + bytes, connection_bytes + bytes);
         let unit = self.capacity_bytes / 16;
+        let used_bytes = self.used_bytes + self.unreserved_bytes(connection);
         let unavailable_bytes = if connection_bytes <= self.connections[connection].idle_bytes {
             // Opening a connection never waits, so idle ones may have filled the headroom.
             self.used_bytes - self.idle_bytes + client_bytes.min(2 * unit)
         } else if purpose == Purpose::Continue {
-            self.used_bytes + client_bytes.min(2 * unit) + (connection_bytes / 2).min(unit)
+            used_bytes + client_bytes.min(2 * unit) + (connection_bytes / 2).min(unit)
         } else {
             // What a request may grow by, and some of the headroom that it then needs.
             let growth_bytes = self.awaited_bytes.max(2 * unit) + 2 * unit;
             // The limit keeps one client's huge requests from closing admission for all others.
             let set_aside_bytes = (self.idle_bytes + growth_bytes).min(14 * unit);
             let headroom_bytes = client_bytes.min(3 * unit) + connection_bytes.min(2 * unit);
-            self.used_bytes.max(self.received_bytes + set_aside_bytes) + headroom_bytes
+            used_bytes.max(self.received_bytes + set_aside_bytes) + headroom_bytes
         };
         (unavailable_bytes + bytes).saturating_sub(self.capacity_bytes)
     }
@@ -479,7 +511,7 @@ impl Ledger {
     fn may_overdraw(&self, waiter: &Waiter, now: Instant) -> bool {
         self.overdrawn.is_none()
             && now >= waiter.since + STARVATION_TIMEOUT
-            && waiter.bytes + self.capacity_bytes / 16 <= self.free_bytes()
+            && waiter.bytes + self.capacity_bytes / 16 <= self.free_bytes(waiter.connection)
     }
 
     fn overdraw(&mut self, key: WaiterKey) {
@@ -535,7 +567,7 @@ impl Ledger {
         let stuck: HashSet<_> = self.stuck_waiters().map(|waiter| waiter.connection).collect();
         // An overdraft makes its connection the heaviest. It needs time to use it.
         let spared = self.overdrawn.filter(|_| now < self.overdrawn_at + HEAVY_CLIENT_TIMEOUT);
-        let (mut candidates, mut stuck_bytes) = (Vec::new(), 0);
+        let (mut candidates, mut stuck_bytes) = (Vec::new(), self.unreserved_bytes(waiting));
         for (id, connection) in &self.connections {
             stuck_bytes += connection.idle_bytes;
             if connection.is_evicted {
@@ -725,7 +757,7 @@ impl Reservation {
     pub fn fair_share_bytes(&self) -> usize {
         let ledger = self.account.budget.lock();
         let headroom_bytes = ledger.weights(self.account.id).0.min(ledger.capacity_bytes / 16 * 5);
-        let spare_bytes = ledger.free_bytes().saturating_sub(headroom_bytes);
+        let spare_bytes = ledger.free_bytes(self.account.id).saturating_sub(headroom_bytes);
         (spare_bytes / 4).min(self.max_growth_bytes())
     }
 
@@ -841,6 +873,7 @@ impl Drop for Queued<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
     use std::pin::pin;
 
     use futures_util::stream::FuturesUnordered;
@@ -873,6 +906,57 @@ mod tests {
         drop((large, small, light));
         assert_eq!(budget.usage().used_bytes, 0);
         assert!(budget.lock().clients.is_empty());
+    }
+
+    thread_local!(static HEAP_BYTES: Cell<usize> = const { Cell::new(0) });
+
+    fn budget_with_heap_limit() -> Arc<MemoryBudget> {
+        let budget = MemoryBudget::new(64 * MB, PinnedMemory::default());
+        budget.limit_heap(|| HEAP_BYTES.get(), 100 * MB);
+        budget
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_that_take_ten_times_their_reservation_stop_at_the_heap_limit() {
+        let budget = budget_with_heap_limit();
+        let underestimate = |client: usize| {
+            let memory = connect(&budget, &client.to_string()).reserve(100_000).now_or_never()?;
+            HEAP_BYTES.set(HEAP_BYTES.get() + MB);
+            memory.ok()
+        };
+        let held: Vec<_> = (0..).map_while(underestimate).collect();
+        assert!((90..=100).contains(&held.len()), "{}", held.len());
+        assert_eq!(held[0].fair_share_bytes(), 0);
+        assert!(connect(&budget, "heartbeat").reserve(1).now_or_never().is_some());
+
+        let stalled: Vec<_> =
+            held.iter().map(|it| it.account.blocked(BlockedOn::Transfer)).collect();
+        let light = connect(&budget, "light");
+        let mut waiting = pin!(light.reserve(MB));
+        assert!(timeout(2 * STALL_TIMEOUT, &mut waiting).await.is_err());
+        assert_eq!(count_evicted(&held), held.len());
+        drop(stalled);
+        drop(held);
+        assert!(waiting.now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn heap_that_something_else_has_filled_only_lowers_concurrency() {
+        let budget = budget_with_heap_limit();
+        HEAP_BYTES.set(500 * MB);
+        assert!((20..40).contains(&fill(&budget, "a", 100_000).len()));
+        let largest = connect(&budget, "a").reserve(MB).await.unwrap();
+        largest.grow(largest.max_growth_bytes()).await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_that_wait_for_each_others_share_of_the_heap_are_evicted() {
+        let budget = budget_with_heap_limit();
+        let held = fill(&budget, "a", 8 * MB);
+        HEAP_BYTES.set(100 * MB);
+        let growing: FuturesUnordered<_> = held.iter().map(|memory| memory.grow(MB)).collect();
+        assert!(timeout(2 * STALL_TIMEOUT, growing.count()).await.is_err());
+        assert!((1..held.len()).contains(&count_evicted(&held)));
     }
 
     /// Well-behaved producers of compressed batches: each receives a request, needs more memory to
@@ -1004,7 +1088,7 @@ mod tests {
             drop((waiter, held));
             assert_eq!(
                 budget.usage(),
-                MemoryUsage { used_bytes: 1, waiting_requests: 0, evictions: 0 }
+                MemoryUsage { used_bytes: 1, waiting_requests: 0, evictions: 0, heap_bytes: 0 }
             );
         }
     }

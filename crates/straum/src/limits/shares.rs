@@ -45,6 +45,11 @@ impl MemoryShares {
         Self { total_bytes, storage_bytes, state_bytes, groups_bytes, clients_bytes }
     }
 
+    /// Returns the sum of the shares, in bytes.
+    pub fn heap_bytes(&self) -> usize {
+        self.total_bytes - BASELINE_BYTES
+    }
+
     /// Returns the segment size of a standalone broker, in bytes. It holds two segments in memory,
     /// and its write buffers take about as much again.
     pub fn segment_bytes(&self) -> u32 {

@@ -398,7 +398,7 @@ async fn startup_truncates_torn_tail_and_rejects_corruption() {
 }
 
 #[tokio::test]
-async fn metrics_report_group_lag() {
+async fn metrics_report_group_lag_and_the_heap() {
     let dir = TempDir::new().unwrap();
     let (port, monitor) = (free_port(), free_port());
     let mut command = broker_command(dir.path(), port);
@@ -416,6 +416,8 @@ async fn metrics_report_group_lag() {
     http.read_to_string(&mut text).await.unwrap();
     let lag = r#"straum_group_lag{group="the \"g\"",topic="t",partition="0"} 3"#;
     assert!(text.lines().any(|line| line == lag), "{text}");
+    let heap_bytes = text.lines().find_map(|line| line.strip_prefix("straum_heap_bytes "));
+    assert!(heap_bytes.unwrap().parse::<f64>().unwrap() > 0.0, "{text}");
     assert!(text.ends_with("# EOF\n"));
 }
 
