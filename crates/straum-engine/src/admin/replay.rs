@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
+use std::sync::Arc;
 
 use super::entries::{JournalItem, is_anchor};
 use super::{Damage, RecordFormat};
@@ -101,7 +102,7 @@ pub(super) fn placeholder_counts(offsets: Range<Offset>) -> impl Iterator<Item =
 /// The end of a transaction after a lost entry. It may have been rejected originally, so it counts
 /// only if the next entry confirms its control records.
 struct DoubtfulEnd {
-    /// Whether the transaction was open when the entry was lost, which may have ended it.
+    /// Whether the transaction is in [`Replay::interrupted`].
     is_interrupted: bool,
     logs: Vec<LogId>,
     /// The committed offsets that its staged ones replace, by key.
@@ -136,7 +137,8 @@ pub(super) struct Replay<'a> {
     lost_versions: Vec<Range<RegisterVersion>>,
     /// The latest register version before the last lost entry.
     stale_version: RegisterVersion,
-    /// The transactions that were open when an entry was lost, with their producer and number.
+    /// The transactions that a lost entry may have ended or fenced, with their producer and number:
+    /// those that were open then, and those whose first payload in a log has been discarded.
     interrupted: BTreeMap<Box<str>, (ProducerEpoch, u64)>,
     /// The transactions that the last entry has ended, if the state is degraded.
     doubtful_ends: Vec<DoubtfulEnd>,
@@ -195,9 +197,13 @@ impl<'a> Replay<'a> {
     }
 
     fn interrupt_transactions(&mut self) {
-        for id in &self.state.open_transactions {
-            if let Some(open) = self.state.transactions.get(id) {
-                self.interrupted.insert(Box::from(&**id), (open.producer, open.number));
+        self.interrupt(self.state.open_transactions.iter().cloned().collect());
+    }
+
+    fn interrupt(&mut self, transactional_ids: Vec<Arc<str>>) {
+        for id in transactional_ids {
+            if let Some(open) = self.state.transactions.get(&id) {
+                self.interrupted.insert(Box::from(&*id), (open.producer, open.number));
             }
         }
     }
@@ -544,7 +550,8 @@ impl<'a> Replay<'a> {
             {
                 let (id, confirmed_end) = (log.id, log.high_watermark);
                 log.rewind(confirmed_end);
-                self.state.rewind_transactions(slot, confirmed_end);
+                let rewound = self.state.rewind_transactions(slot, confirmed_end);
+                self.interrupt(rewound);
                 self.forget_producers(id);
             }
             if effects.is_none() || name.ends_with(ABORTED_INDEX_SUFFIX) {

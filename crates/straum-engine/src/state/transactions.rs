@@ -555,14 +555,17 @@ impl State {
     }
 
     /// Makes the open transactions forget the log in `slot` if they began there at offset `from` or
-    /// later. A repair calls this when it discards those payloads.
-    pub(crate) fn rewind_transactions(&mut self, slot: u32, from: Offset) {
+    /// later, and returns their ids. A repair calls this when it discards those payloads.
+    pub(crate) fn rewind_transactions(&mut self, slot: u32, from: Offset) -> Vec<Arc<str>> {
         let began = (slot, from)..=(slot, Offset::MAX);
-        for (_, id) in self.logs.unstable.open.extract_if(began, |_, _| true) {
-            if let Some(open) = self.transactions.get_mut(&*id) {
+        let ids: Vec<_> =
+            self.logs.unstable.open.extract_if(began, |_, _| true).map(|(_, id)| id).collect();
+        for id in &ids {
+            if let Some(open) = self.transactions.get_mut(&**id) {
                 open.logs.remove(&slot);
             }
         }
+        ids
     }
 
     /// Rebuilds the indexes that are derived from the transactions after a restore.

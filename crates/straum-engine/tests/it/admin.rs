@@ -1053,6 +1053,37 @@ fn fenced_commit_does_not_commit_offsets_after_an_earlier_transaction_is_lost() 
 }
 
 #[test]
+fn fenced_commit_does_not_commit_offsets_after_its_only_append_is_discarded() {
+    let (location, mut journal, _) = populate(true, 12, 0);
+    let (log, transactional_id) = (&topic_log(1, 0), "x");
+    let producer = journal.engine().transaction(transactional_id).unwrap().producer;
+    let issuer = TransactionalProducer { transactional_id, producer, transaction: 0 };
+    let end = |is_commit, control_record| {
+        let (bumps_epoch, new_producer_id) = (true, 9);
+        let end =
+            TransactionEnd { issuer, is_commit, bumps_epoch, new_producer_id, control_record };
+        Command::EndTransaction(end)
+    };
+    journal.write(&[end(false, b"a\x01 LOST")]);
+    let sequence = ProducerSequence { id: producer.id, epoch: producer.epoch, first_sequence: 0 };
+    let (producer, transaction) = (Some(sequence), Some(0));
+    journal.write(&[Command::Append(Append {
+        producer,
+        transaction,
+        ..Append::new(log, b"d\x01")
+    })]);
+    journal.write(&[Command::StageOffset { issuer, group: "g", log, offset: 1, metadata: b"" }]);
+    journal.write(&[end(true, b"c\x01")]);
+    journal.shut_down();
+    assert!(journal.engine().committed_offset("g", log).is_none());
+    let damaged = destroy(&location, "entry/", b"LOST");
+
+    repair(&damaged);
+
+    assert!(damaged.start(false).unwrap().engine().committed_offset("g", log).is_none());
+}
+
+#[test]
 fn discarded_entry_does_not_set_the_first_offset_of_a_transaction() {
     let (location, mut journal, _) = populate(true, 12, 0);
     let (log, transactional_id) = (&topic_log(1, 0), "x");
