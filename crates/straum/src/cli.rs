@@ -1,6 +1,7 @@
 //! The command line of the `straum` binary. Each subcommand has a module.
 
 mod admin;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod allocator;
 mod client_auth;
 mod client_options;

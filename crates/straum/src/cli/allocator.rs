@@ -1,12 +1,19 @@
 //! Makes glibc's allocator hold little more memory than the broker uses.
 //!
-//! By default, each thread gets its own arena, and each arena keeps up to 64 MiB of freed memory.
-//! The process then exceeds its budget although its allocations do not: `docs/benchmarks.md` has
-//! the figures.
+//! By default, each thread gets its own arena, each arena keeps up to 64 MiB of freed memory, and
+//! free pages between allocations are never returned. The process then exceeds its budget although
+//! its allocations do not: `docs/benchmarks.md` has the figures.
+
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+use crate::metrics::process::resident_bytes;
+
+/// The shortest time between two checks of the resident set size.
+const TRIM_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Configures the allocator for a memory budget of `budget_bytes`. Must be called before any other
 /// thread is started.
-#[cfg(all(target_os = "linux", target_env = "gnu"))]
 pub(super) fn configure(budget_bytes: usize) {
     const MIB: i32 = 1 << 20;
     let settings = [
@@ -25,5 +32,50 @@ pub(super) fn configure(budget_bytes: usize) {
     }
 }
 
-#[cfg(not(all(target_os = "linux", target_env = "gnu")))]
-pub(super) fn configure(_: usize) {}
+/// Starts a thread that returns free pages to the kernel while the process is near its budget.
+pub(super) fn start_trimming(budget_bytes: usize) -> io::Result<()> {
+    let trim = move || {
+        loop {
+            let started = Instant::now();
+            trim_above(budget_bytes as u64 / 8 * 7);
+            // Trimming blocks allocations, so it gets at most a tenth of the time.
+            thread::sleep(TRIM_INTERVAL.max(9 * started.elapsed()));
+        }
+    };
+    thread::Builder::new().name("trim-heap".to_owned()).spawn(trim).map(drop)
+}
+
+fn trim_above(max_resident_bytes: u64) {
+    if resident_bytes().is_some_and(|bytes| bytes > max_resident_bytes) {
+        #[expect(unsafe_code, reason = "there is no safe wrapper")]
+        // SAFETY: `malloc_trim` is thread-safe, and touches only memory that is not allocated.
+        unsafe {
+            libc::malloc_trim(0)
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+    use std::os::unix::fs::FileExt;
+
+    use super::*;
+
+    #[test]
+    fn free_pages_between_allocations_are_returned_only_above_the_limit() {
+        let pagemap = File::open("/proc/self/pagemap").unwrap();
+        let is_resident = |address: &&usize| {
+            let (page, mut entry) = (**address / rustix::param::page_size(), [0; 8]);
+            pagemap.read_exact_at(&mut entry, page as u64 * 8).unwrap();
+            u64::from_ne_bytes(entry) >> 63 == 1
+        };
+        let (freed, _retained): (Vec<_>, Vec<_>) =
+            (0..1_000).map(|_| (vec![1_u8; 100_000], vec![1_u8; 100_000])).unzip();
+        let holes: Vec<_> = freed.into_iter().map(|it| it[50_000..].as_ptr().addr()).collect();
+        trim_above(u64::MAX);
+        assert!(holes.iter().filter(is_resident).count() > 500);
+        trim_above(0);
+        assert!(holes.iter().filter(is_resident).count() < 500);
+    }
+}

@@ -19,7 +19,7 @@ use super::error::ServeError;
 use super::listeners::{self, BoundListener};
 use super::settings::{MonitorAddress, Settings};
 use super::signals::StopSignal;
-use super::{allocator, jwks, logging, users};
+use super::{jwks, logging, users};
 use crate::api::server::ServerState;
 use crate::audit;
 use crate::auth::oauth::{ExpectedClaims, OauthValidator};
@@ -66,7 +66,8 @@ const MAX_START_ATTEMPTS: u32 = 5;
 
 /// Runs a broker until it receives SIGTERM or SIGINT, or fails.
 pub(super) fn run(settings: &Settings, heap_bytes: fn() -> usize) -> ExitCode {
-    allocator::configure(settings.memory().total_bytes);
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    super::allocator::configure(settings.memory().total_bytes);
     let log_guard = logging::init(settings);
     info!(version = %env!("CARGO_PKG_VERSION"), "starting Straum");
     match start_and_serve(settings, heap_bytes) {
@@ -101,6 +102,8 @@ fn restart() -> io::Error {
 
 fn start_and_serve(settings: &Settings, heap_bytes: fn() -> usize) -> Result<(), ServeError> {
     let memory = settings.memory();
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    super::allocator::start_trimming(memory.total_bytes)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .max_blocking_threads(memory.clients_bytes / READ_THREAD_BYTES + SPARE_BLOCKING_THREADS)

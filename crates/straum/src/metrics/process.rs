@@ -25,18 +25,24 @@ pub struct ProcessUsage {
 impl ProcessUsage {
     /// Measures the usage. This blocks for a time that grows with the number of open files.
     pub fn measure() -> Self {
-        let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let field = |name: &str| -> Option<u64> {
-            let value = status.lines().find_map(|line| line.strip_prefix(name))?;
-            value.split_whitespace().next()?.parse().ok()
-        };
         Self {
             cpu_time: clock_gettime(ClockId::ProcessCPUTime).try_into().ok(),
-            resident_bytes: field("VmRSS:").map(|kib| kib * 1024),
-            virtual_bytes: field("VmSize:").map(|kib| kib * 1024),
-            threads: field("Threads:"),
+            resident_bytes: resident_bytes(),
+            virtual_bytes: read_status("VmSize:").map(|kib| kib * 1024),
+            threads: read_status("Threads:"),
             open_fds: fs::read_dir("/dev/fd").ok().map(Iterator::count),
             max_fds: rlimit::Resource::NOFILE.get_soft().ok(),
         }
     }
+}
+
+/// Returns the resident set size of this process, in bytes, if the platform reports it.
+pub fn resident_bytes() -> Option<u64> {
+    read_status("VmRSS:").map(|kib| kib * 1024)
+}
+
+fn read_status(field: &str) -> Option<u64> {
+    let status = fs::read_to_string("/proc/self/status").ok()?;
+    let value = status.lines().find_map(|line| line.strip_prefix(field))?;
+    value.split_whitespace().next()?.parse().ok()
 }
