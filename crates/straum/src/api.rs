@@ -261,6 +261,27 @@ pub const APIS: &[ApiSpec] = &[
     api_spec(ApiKey::DeleteShareGroupOffsets, 0..=0, 0, schemas::DELETE_SHARE_GROUP_OFFSETS, RequiredPermissions::NONE.group(Delete).topic(Read), |call| call.run_on_connection_task(delete_share_group_offsets::handle)),
 ];
 
+/// Returns whether a request can change what becomes of a later `Produce`. That is the only request
+/// that takes effect before earlier ones are complete, so it has to wait for these.
+pub fn affects_later_produce(api_key: i16) -> bool {
+    [
+        ApiKey::CreateTopics,
+        ApiKey::CreatePartitions,
+        ApiKey::DeleteTopics,
+        ApiKey::DeleteRecords,
+        ApiKey::AlterConfigs,
+        ApiKey::IncrementalAlterConfigs,
+        ApiKey::CreateAcls,
+        ApiKey::DeleteAcls,
+        ApiKey::InitProducerId,
+        ApiKey::AddPartitionsToTxn,
+        ApiKey::EndTxn,
+        ApiKey::WriteTxnMarkers,
+    ]
+    .iter()
+    .any(|key| *key as i16 == api_key)
+}
+
 /// Starts handling a request. `memory` must cover [`frame_memory_bytes`]; everything else that the
 /// request needs is added to it here or in [`ApiCall`].
 ///

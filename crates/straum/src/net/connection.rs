@@ -103,6 +103,8 @@ struct PendingRequest {
     received_at: Instant,
     /// When the SASL session that admitted the request expires, if ever.
     session_expires_at: Option<Instant>,
+    /// Signals [`RequestReader::produce_barrier`] once the request has taken effect.
+    completed: Option<oneshot::Sender<()>>,
 }
 
 /// The queue of in-flight requests from a connection's reader to its writer.
@@ -138,6 +140,7 @@ pub async fn serve(
             was_idle: true,
             account,
             history: account.empty_reservation(),
+            produce_barrier: None,
         };
         // The last writes need the peers, which would also take a closed connection for a failure.
         let shutdown = async {
@@ -267,6 +270,8 @@ struct RequestReader<'a, R> {
     account: &'a Arc<Account>,
     /// The memory of the connection's producer history.
     history: Reservation,
+    /// The completion of the last request that the next `Produce` must not overtake.
+    produce_barrier: Option<oneshot::Receiver<()>>,
 }
 
 impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
@@ -325,7 +330,11 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
             [ApiKey::SaslHandshake as i16, ApiKey::SaslAuthenticate as i16].contains(&api_key);
         let session_expires_at =
             session.expires_at().filter(|expiry| received_at < *expiry && !is_sasl_request);
-        let request = Box::new(PendingRequest { request, received_at, session_expires_at });
+        let (completed, barrier) =
+            api::affects_later_produce(api_key).then(oneshot::channel).unzip();
+        self.produce_barrier = barrier.or(self.produce_barrier.take());
+        let request =
+            Box::new(PendingRequest { request, received_at, session_expires_at, completed });
         Ok(queue.sender.send(request).await.is_ok() && !session.has_failed_authentication())
     }
 
@@ -405,6 +414,11 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
             // The socket is not read meanwhile, so the client may be long gone.
             let _blocked = self.allow_eviction_while_idle();
             if is_produce {
+                if let Some(barrier) = self.produce_barrier.take()
+                    && barrier.await.is_err()
+                {
+                    return Ok(None); // The writer has stopped.
+                }
                 server.limits.backlog.wait_for_capacity(length).await;
             }
             timeout(REQUEST_TIMEOUT, self.reserve_frame(length))
@@ -497,12 +511,15 @@ async fn write_responses(
         let Some(next) = writer.flush_while_waiting(pin!(in_flight.recv())).await? else {
             break;
         };
-        let PendingRequest { request, received_at, session_expires_at } = *next;
+        let PendingRequest { request, received_at, session_expires_at, completed } = *next;
         if session_expires_at.is_some_and(|expiry| Instant::now() >= expiry) {
             return Err(ConnectionError::Revoked); // An expired session's request must not start.
         }
         let scope = Arc::clone(&request.scope);
         let response = writer.flush_while_waiting(pin!(request.respond(server))).await??;
+        if let Some(completed) = completed {
+            completed.send(()).ok();
+        }
         server.metrics.record_response(scope.api_key, received_at.elapsed());
         // Its retry would queue behind the same backlog, and be late again. A throttled client may
         // never drain it, so it has to reconnect.

@@ -486,6 +486,25 @@ fn is_retriable(code: i16) -> bool {
 }
 
 #[test]
+fn produce_does_not_overtake_an_earlier_write_of_its_connection() {
+    run_in_every_mode(|brokers| async move {
+        brokers.create_topic(0, "t", 1).await;
+        let produce = produce_request("t", vec![(0, batch(NON_IDEMPOTENT, &[(1, None, "new")]))]);
+        let frames = [
+            encode_frame(&delete_topic("t"), 5, 0),
+            encode_frame(&create_topic("t", 1), 7, 1),
+            encode_frame(&produce, 9, 2),
+        ];
+        let mut client = brokers.client(0);
+        client.send(&frames.concat()).await;
+        for _ in frames {
+            client.receive().await.unwrap();
+        }
+        assert_eq!(brokers.read_values("t").await, ["new"]);
+    });
+}
+
+#[test]
 fn new_producer_keeps_order_during_topic_creation() {
     run_in_every_mode(|brokers| async move {
         let mut client = brokers.client(0);
