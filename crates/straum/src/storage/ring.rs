@@ -13,10 +13,13 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use futures_util::{StreamExt, TryStreamExt};
 use object_store::path::Path;
-use object_store::{Error, ObjectStoreExt, PutMode, PutPayload, Result, UpdateVersion};
+use object_store::{
+    Error, GetOptions, GetResult, ObjectStoreExt, PutMode, PutPayload, Result, UpdateVersion,
+};
 use straum_engine::Position;
 use straum_engine::admin::StoredEntry;
 use straum_engine::shared::{FormatError, JournalEnd, ObjectLocation, PutResponse, entry_checksum};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::journal_store::{EntryLookup, JournalStore};
 use super::probe::ProbeError;
@@ -33,6 +36,23 @@ const MAX_ANCHOR_ATTEMPTS: usize = 5;
 const SEARCHED_SLOTS: usize = 2_048;
 /// The number of nearest, and of most recently modified, slots that such a search reads.
 const SAMPLED_SLOTS: usize = 3;
+
+/// A broker that catches up reads dozens of entries at once, without knowing their sizes. Of those
+/// above this size in bytes, it holds only the next few and as many later ones.
+const LARGE_ENTRY_BYTES: u64 = 512 << 10;
+const MAX_LARGE_READS: u8 = 3;
+
+/// An entry that counts toward [`MAX_LARGE_READS`] until it is dropped.
+struct LargeEntry {
+    bytes: Bytes,
+    _permit: Option<OwnedSemaphorePermit>,
+}
+
+impl AsRef<[u8]> for LargeEntry {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
 
 /// The content of a slot.
 #[derive(Debug)]
@@ -70,12 +90,14 @@ pub struct Ring {
     store: Arc<Store>,
     /// The known object versions of entries, by slot.
     versions: Mutex<BTreeMap<u64, (Position, UpdateVersion)>>,
+    large_reads: Arc<Semaphore>,
 }
 
 impl Ring {
     /// Creates a client for the ring in `store`.
     pub fn new(store: Arc<Store>) -> Self {
-        Self { store, versions: Mutex::default() }
+        let large_reads = Arc::new(Semaphore::new(MAX_LARGE_READS.into()));
+        Self { store, versions: Mutex::default(), large_reads }
     }
 
     /// Checks that the ring is empty or has this build's format version. It only reads, so call it
@@ -96,7 +118,27 @@ impl Ring {
 
     /// Reads the slot of a position, and remembers its version for a conditional put.
     async fn read_slot(&self, position: Position) -> Result<Slot> {
-        let found = match self.store.inner.get(&self.slot_key(position)).await {
+        self.receive_slot(position, self.store.inner.get(&self.slot_key(position)).await).await
+    }
+
+    /// Like [`read_slot`](Self::read_slot), but a large entry waits for its turn.
+    async fn read_slot_ahead(&self, position: Position) -> Result<Slot> {
+        let options = GetOptions::new().with_range(Some(0..LARGE_ENTRY_BYTES));
+        match self.store.inner.get_opts(&self.slot_key(position), options).await {
+            Ok(found) if found.meta.size > LARGE_ENTRY_BYTES => {}
+            response => return self.receive_slot(position, response).await,
+        }
+        let permit = Arc::clone(&self.large_reads).acquire_owned().await.ok();
+        Ok(match self.read_slot(position).await? {
+            Slot::Holds(stored, bytes) => {
+                Slot::Holds(stored, Bytes::from_owner(LargeEntry { bytes, _permit: permit }))
+            }
+            slot => slot,
+        })
+    }
+
+    async fn receive_slot(&self, position: Position, response: Result<GetResult>) -> Result<Slot> {
+        let found = match response {
             Err(Error::NotFound { .. }) => {
                 self.record_version(position, None);
                 return Ok(Slot::Missing);
@@ -261,9 +303,14 @@ impl JournalStore for Ring {
         })
     }
 
-    fn read(&self, position: Position, _: JournalEnd) -> BoxFuture<'_, EntryLookup> {
+    fn read(&self, position: Position, applied: JournalEnd) -> BoxFuture<'_, EntryLookup> {
         Box::pin(async move {
-            match self.read_slot(position).await {
+            let slot = if position < applied.position + u64::from(MAX_LARGE_READS) {
+                self.read_slot(position).await
+            } else {
+                self.read_slot_ahead(position).await
+            };
+            match slot {
                 Ok(Slot::Holds(stored, entry)) if stored == position => EntryLookup::Found(entry),
                 Ok(Slot::Holds(stored, _)) if stored > position => EntryLookup::Overwritten,
                 Ok(Slot::Holds(..) | Slot::Missing) => EntryLookup::Absent,
@@ -319,5 +366,30 @@ impl JournalStore for Ring {
 
     fn delete(&self, position: Position) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move { self.store.delete_object(&self.slot_key(position)).await })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use object_store::memory::InMemory;
+    use tokio::runtime::Handle;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_few_large_entries_are_read_ahead() {
+        let store = Store::new(Arc::new(InMemory::new()), Path::ROOT, None, Handle::current());
+        let ring = Ring::new(Arc::new(store));
+        for (position, size_bytes) in [(0, 1 << 20), (1, 1 << 18)] {
+            ring.put_entry(position, vec![0; size_bytes].into()).await.unwrap();
+        }
+        // An entry of the previous lap needs no valid checksum.
+        let read = |slot| ring.read_slot_ahead(RING_ENTRIES + slot).now_or_never();
+        let mut large: Vec<_> = (0..9).filter_map(|_| read(0)).collect();
+        assert_eq!(large.len(), usize::from(MAX_LARGE_READS));
+        assert!(matches!(read(1), Some(Ok(Slot::Holds(1, entry))) if entry.len() == 1 << 18));
+        large.pop();
+        assert!(matches!(read(0), Some(Ok(Slot::Holds(0, entry))) if entry.len() == 1 << 20));
     }
 }
