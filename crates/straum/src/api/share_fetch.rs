@@ -239,7 +239,9 @@ impl Group {
         let budget = in_flight_budget(broker.state_limit_bytes());
         let allowance = broker.engine().in_flight_allowance(&self.id, budget);
         let accepted = accepted.min(share.in_flight_count());
-        let max_in_flight = u64::from(self.settings.max_in_flight);
+        // Beyond the budget, new records wait for the released ones, or those would pile up.
+        let must_shrink = allowance == 0 && share.available_count() > 0;
+        let max_in_flight = if must_shrink { 0 } else { u64::from(self.settings.max_in_flight) };
         Capacity {
             new: max_in_flight.saturating_sub(share.in_flight_count() - accepted),
             total: share.affordable_count(allowance) + accepted,

@@ -8,6 +8,7 @@ use kafka_protocol::error::ResponseError::{
     CoordinatorNotAvailable, GroupAuthorizationFailed, KafkaStorageError, ShareSessionLimitReached,
     TopicAuthorizationFailed,
 };
+use kafka_protocol::messages::share_fetch_request::FetchPartition;
 use straum::broker::BrokerOptions;
 use straum::limits::memory::CONNECTION_BYTES;
 use straum::metadata::acl_binding::{Operation, PatternType, ResourceType};
@@ -245,6 +246,44 @@ async fn groups_that_never_acknowledge_stay_within_the_budget_and_starve_nobody(
     (late.group, late.max_records) = ("late".into(), 400);
     queue.create_group(&late.group).await;
     assert_eq!(late.poll().await, [(0, 399, 1)]);
+}
+
+/// A fetch that has records of another partition passes over those that await their last delivery.
+#[tokio::test]
+async fn released_records_do_not_pile_up_beyond_the_budget() {
+    let mut options = BrokerOptions::default();
+    options.memory.state_bytes = 1 << 20;
+    let mut queue = Queue::create(&[start_server(Engine::in_memory(), options).0], 2_000).await;
+    for number in 0..16 {
+        let mut hoarder = queue.consumer(0, "a").await;
+        hoarder.group = format!("g{number}");
+        queue.create_group(&hoarder.group).await;
+        while !hoarder.try_poll().await.is_empty() {}
+    }
+    queue.set("share.delivery.count.limit", "2").await;
+    queue.admin.call(&create_partitions("t", 4), 3).await;
+    let records = (1..4).map(|index| (index, batch(NON_IDEMPOTENT, &[(1, None, "value"); 20])));
+    queue.admin.call(&produce_request("t", records.collect()), 9).await;
+    let (mut a, mut released) = (queue.consumer(0, "a").await, 0);
+    for _ in 0..12 {
+        let mut request = a.fetch_request(&[]);
+        request.topics[0].partitions =
+            (0..4).map(|index| FetchPartition::default().with_partition_index(index)).collect();
+        for partition in a.client.call(&request, 1).await.responses.remove(0).partitions {
+            a.partition = partition.partition_index;
+            for record in partition.acquired_records {
+                let verdict = if a.partition == 0 { RELEASE } else { ACCEPT };
+                assert_eq!(
+                    a.acknowledge(&[(record.first_offset, record.last_offset, verdict)]).await,
+                    0
+                );
+                if a.partition == 0 {
+                    released += if record.delivery_count == 1 { 1 } else { -1 };
+                }
+            }
+        }
+        assert!(released <= 1);
+    }
 }
 
 #[tokio::test]
