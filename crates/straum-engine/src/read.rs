@@ -338,7 +338,7 @@ impl Payloads {
         self.rest.last().or(self.first.as_ref()).map(ChunkSlice::next_offset)
     }
 
-    /// Removes all payloads at or after offset `end`.
+    /// Removes all payloads that occupy offset `end` or a later one.
     pub fn truncate_from(&mut self, end: Offset) {
         while self.rest.pop_if(|slice| slice.first_offset() >= end).is_some() {}
         self.first.take_if(|slice| slice.first_offset() >= end);
@@ -346,6 +346,9 @@ impl Payloads {
             && last.next_offset() > end
         {
             last.truncate_from(end);
+            if last.first_offset() == last.next_offset() {
+                self.rest.pop().or_else(|| self.first.take());
+            }
         }
     }
 

@@ -339,6 +339,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn read_that_is_truncated_within_its_first_payload_is_empty() {
+        let (mut chunk, mut payloads) = (Chunk::new(0, 0), LocatedPayloads::default());
+        chunk.push(b"placeholder", None, 2, 0);
+        push_chunk(chunk, 0, &mut LogBudget::unlimited(), &mut payloads);
+        let mut payloads = payloads.read_all().unwrap();
+        payloads.truncate_from(1);
+        assert_eq!(payloads.next_offset(), None);
+    }
+
+    #[test]
     fn small_read_does_not_keep_its_chunk_in_memory() {
         for max_bytes in [100, 9_000] {
             let (mut chunk, mut payloads) = (Chunk::new(0, 0), LocatedPayloads::default());
