@@ -19,6 +19,7 @@ use super::wal_format::{
     ENTRY_HEADER_BYTES, PrefixChecksums, WalEntry, WalSegmentHeader, read_entry,
 };
 use crate::bytes::ByteReader;
+use crate::command::Command;
 use crate::command::encoding::read_command;
 use crate::files::header::{HeaderError, SEGMENT_HEADER_BYTES};
 use crate::files::names::{FileKind, sorted_segment_name, wal_segment_name};
@@ -333,6 +334,10 @@ impl<T: File> WalReplay<T> {
     ) -> Result<Self, OpenError> {
         let mut state = State::default();
         if let Some(newest) = plan.sorted.segments().last() {
+            if !newest.has_snapshot() {
+                // It was rewritten, so it had a successor.
+                return Err(missing_segment_error(newest.trailer.end_position));
+            }
             if let Some(position) = newest.header.base {
                 let base = plan.sorted.segments().iter().rfind(|older| older.is_base_of(newest));
                 let mut older = State::default();
@@ -441,8 +446,7 @@ impl<T: File> WalReplay<T> {
             if self.end.position > 0 && entry.predecessor.checksum != self.end.checksum {
                 return Err(OpenError::Forked { file: name.into() });
             }
-            self.apply_entry(&entry, segment.end)
-                .ok_or_else(|| OpenError::corrupt(name, segment.end))?;
+            self.apply_entry(&entry, name, segment.end)?;
             segment.last_entry_pos = segment.end;
             segment.end += entry.size_bytes;
             self.end = JournalEnd { position: entry.position + 1, checksum: entry.checksum };
@@ -451,22 +455,30 @@ impl<T: File> WalReplay<T> {
         Ok(segment)
     }
 
-    /// Applies the entry that starts at byte `pos` of its segment. Returns `None` if its body is
-    /// not a sequence of valid commands.
-    fn apply_entry(&mut self, entry: &WalEntry<'_>, pos: usize) -> Option<()> {
+    /// Applies the entry that starts at byte `pos` of the segment `name`.
+    fn apply_entry(
+        &mut self,
+        entry: &WalEntry<'_>,
+        name: &str,
+        pos: usize,
+    ) -> Result<(), OpenError> {
         self.state.set_time(entry.time_ms);
         let end = pos + entry.size_bytes;
         let mut reader = ByteReader(entry.commands);
         self.state.logs.forget_last_appended();
         while !reader.is_empty() {
-            let command = read_command(&mut reader)?;
+            let command = read_command(&mut reader).ok_or_else(|| OpenError::corrupt(name, pos))?;
+            // The sort had finished (see `check_compaction_allowed`), and cannot be repeated.
+            if self.sort_job.is_some() && matches!(command, Command::Compact { .. }) {
+                return Err(missing_segment_error(self.start.position));
+            }
             let end = (end - reader.0.len()) as u64;
             self.state
                 .apply(&command, self.settings.payload_location(&command, end, &self.journal_id));
         }
         let sync = self.state.logs.begin_sync();
         self.state.logs.finish_sync(sync);
-        Some(())
+        Ok(())
     }
 }
 
