@@ -137,7 +137,10 @@ fn read_wal_segment(
             break;
         }
     }
-    let has_clean_end = bytes.len() - end >= ENTRY_HEADER_BYTES && is_zero(&bytes[end..]);
+    // Zeros that begin in the header may have replaced all entries.
+    let has_clean_end = (size_bytes > 0 || next > first)
+        && bytes.len() - end >= ENTRY_HEADER_BYTES
+        && is_zero(&bytes[end..]);
     if !is_last && !is_zero(&bytes[end..]) {
         damage.get_or_insert_with(|| corrupt(end));
     }

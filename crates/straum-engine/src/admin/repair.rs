@@ -1,7 +1,7 @@
 //! Makes a corrupt journal usable again. Lost offsets get placeholders, so that every other payload
 //! keeps its offset, and no offset is assigned twice.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use super::output::{Output, pipe};
@@ -71,15 +71,20 @@ impl Assessment {
         let Some(sorted) = part.segment().filter(|_| !part.is_corrupt && is_listed) else {
             return Ok(false);
         };
-        let (mut rows, mut has_holes) = (Vec::new(), false);
+        let (mut rows, mut has_holes) = (BTreeMap::new(), false);
         self.view.walk(index..index + 1, selection, Depth::Rows, &mut |_, item| {
             if let Item::Row(slot, _, summary) = item {
                 let offsets = next_needed(slot, selection, output)..summary.next_offset;
                 has_holes |= self.findings.overlaps_hole(summary.id, &offsets);
-                rows.push((slot, summary));
+                rows.insert(slot, summary);
             }
             Ok(())
         })?;
+        // A rewrite drops the rows of deleted logs, and that deletion may be lost. Reads would
+        // take the missing row to mean that the earlier segments have nothing of the log either.
+        has_holes |= output.logs.iter().any(|(slot, written)| {
+            selection[slot].start < written.next_offset && !rows.contains_key(slot)
+        });
         if !has_holes {
             output.logs.extend(rows);
             let data_objects = part.data_objects.clone().unwrap_or_default();

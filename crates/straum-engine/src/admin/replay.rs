@@ -119,10 +119,14 @@ pub(super) struct Replay<'a> {
     pub(super) has_checksum: bool,
     /// Whether `state.last_version` is known, rather than a lower bound.
     pub(super) has_last_version: bool,
+    /// Whether the snapshot tells which id the next log got.
+    pub(super) has_log_ids: bool,
     /// The position that the journal is known to have reached.
     pub(super) reached: Position,
     /// The first position whose entry was lost.
     pub(super) first_gap: Option<Position>,
+    /// The position of the last entry with a `Compact` command, or an earlier one after a gap.
+    pub(super) last_compaction: Option<Position>,
     /// Whether an entry other than an anchor was found.
     pub(super) has_commands: bool,
     /// Whether the state may differ from the one that the entries were first applied to.
@@ -162,8 +166,10 @@ impl<'a> Replay<'a> {
             end,
             has_checksum: end.position > 0,
             has_last_version: true,
+            has_log_ids: true,
             reached: end.position,
             first_gap: None,
+            last_compaction: None,
             has_commands: false,
             is_degraded: false,
             is_forked: false,
@@ -338,24 +344,13 @@ impl<'a> Replay<'a> {
                     self.reserve_offsets(log, before);
                 }
                 self.confirm_truncation(log, before);
-                // A lost entry may have deleted the aborted payloads that the index now forgets.
-                let indexed = log.strip_suffix(ABORTED_INDEX_SUFFIX).filter(|_| self.is_degraded);
-                let indexed = indexed.and_then(|name| self.state.logs.get(name));
-                self.findings.undecided_logs.extend(indexed.map(|log| log.id));
             }
             Command::Share(share) if self.is_degraded => return self.apply_share_command(share),
-            Command::Compact { log, prefix, end, .. } if self.is_degraded => {
-                let is_unnamed = self.unnamed_ends.remove(&log_name_crc(prefix)).is_some();
-                let logs = &self.state.logs;
-                let has_holes =
-                    logs.get(prefix).is_some_and(|it| self.findings.holes.contains_key(&it.id));
-                // The log may still have payloads that an incomplete prefix would replace.
-                if is_unnamed
-                    || has_holes && logs.get(log).is_some_and(|it| it.start_offset() < end)
-                {
-                    return;
+            Command::Compact { log, prefix, end, checkpoint, .. } => {
+                self.last_compaction = Some(self.end.position);
+                if self.is_degraded || !self.has_log_ids {
+                    return self.compact_by_name(log, prefix, end, checkpoint);
                 }
-                self.restore_prefix(log, prefix, end);
             }
             _ => {}
         }
@@ -377,6 +372,22 @@ impl<'a> Replay<'a> {
             Command::EndTransaction(_) => !matches!(outcome, Outcome::ProducerAssigned(_)),
             _ => append.is_some() && outcome.offset().is_none(),
         };
+    }
+
+    /// Applies `Compact` to a log that may have had another id originally. The name of a partition's
+    /// log is never reused either.
+    fn compact_by_name(&mut self, log: &str, prefix: &str, end: Offset, checkpoint: &[u8]) {
+        let is_unnamed = self.unnamed_ends.remove(&log_name_crc(prefix)).is_some();
+        let logs = &self.state.logs;
+        let Some((id, start)) = logs.get(log).map(|it| (it.id, it.start_offset())) else { return };
+        let has_holes = logs.get(prefix).is_some_and(|it| self.findings.holes.contains_key(&it.id));
+        // The log may still have payloads that an incomplete prefix would replace.
+        if is_unnamed || has_holes && start < end {
+            return;
+        }
+        self.restore_prefix(log, prefix, end);
+        let command = Command::Compact { log, id, prefix, end, checkpoint };
+        self.state.apply(&command, PayloadLocation::Memory);
     }
 
     fn doubtful_end(&self, id: &str) -> Option<DoubtfulEnd> {

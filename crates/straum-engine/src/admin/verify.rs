@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::mem;
 use std::ops::Range;
 
-use super::replay::Findings;
+use super::replay::{Findings, INTERRUPTED};
 use super::storage::Storage;
 use super::view::{Source, View};
 use super::walk::{Depth, Item, Selection};
@@ -64,7 +64,8 @@ pub fn verify(
         }
         if damage.is_empty() || *damage == previous_damage || round == MAX_ROUNDS {
             assessment.rebuild_from_journal(&mut intact)?;
-            assessment.attach_better_prefixes();
+            assessment.reconcile_truncations();
+            assessment.attach_better_prefixes()?;
             assessment.give_up_undecided_transactions()?;
             return Ok(assessment);
         }
@@ -121,7 +122,8 @@ impl Assessment {
         let (selection, total_bytes) = (view.select_all(), retained_bytes(&view.state));
         // The offsets of each log that are not accounted for yet.
         let (mut remaining, mut read_bytes) = (selection.clone(), 0);
-        let mut corrupt = BTreeSet::new();
+        // The rows of a segment that is ahead of the state do not tell which payloads it has kept.
+        let (mut corrupt, mut ahead) = (BTreeSet::new(), BTreeSet::new());
         let is_intact = |index: usize| {
             view.parts[index].segment().is_some_and(|sorted| intact.contains(&sorted.name()))
         };
@@ -149,7 +151,12 @@ impl Assessment {
                     Item::Row(slot, first, summary) if *is_intact => {
                         (slot, first..summary.next_offset)
                     }
-                    Item::Row(slot, _, summary) => (slot, summary.next_offset..summary.next_offset),
+                    Item::Row(slot, _, summary) => {
+                        ahead.extend(
+                            (summary.start_offset > selection[&slot].start).then_some(index),
+                        );
+                        (slot, summary.next_offset..summary.next_offset)
+                    }
                     Item::Damage(damage, object) => {
                         findings.add_damage(damage);
                         corrupt_objects.extend(object);
@@ -170,10 +177,12 @@ impl Assessment {
         if findings.damage.is_empty() && findings.has_losses() {
             findings
                 .add_damage(Damage::new("the journal", "lacks payloads that its state refers to"));
+            findings.has_unknown_losses = true; // The entries that deleted them are lost.
         }
         for (index, part) in view.parts.iter_mut().enumerate() {
             part.is_corrupt |= corrupt.contains(&index);
-            intact.extend(part.segment().filter(|_| !part.is_corrupt).map(|sorted| sorted.name()));
+            let is_known = !part.is_corrupt && !ahead.contains(&index);
+            intact.extend(part.segment().filter(|_| is_known).map(|sorted| sorted.name()));
         }
         Ok(())
     }
@@ -210,33 +219,64 @@ impl Assessment {
         Ok(())
     }
 
+    /// A lost truncation or compaction may have left its mark on only some of a partition's logs:
+    /// through a later entry, or through a segment that was written meanwhile.
+    fn reconcile_truncations(&mut self) {
+        let Findings { damage, lost_entries, has_unknown_losses, .. } = &self.findings;
+        // The anchor of an interrupted repair hides that the entries before it had no proper end.
+        let is_interrupted = damage.iter().any(|damage| damage.problem == INTERRUPTED);
+        if lost_entries.is_empty() && !has_unknown_losses && !is_interrupted {
+            return;
+        }
+        let (state, mut truncations) = (&mut self.view.state, Vec::new());
+        for (name, log) in state.logs.iter() {
+            let index = state.logs.get(&format!("{name}{ABORTED_INDEX_SUFFIX}"));
+            if index.is_some_and(|index| index.start_offset() > 0) {
+                self.findings.undecided_logs.insert(log.id);
+            }
+            let prefix = state.compacted_prefix(log.id);
+            if prefix.is_some_and(|(_, _, prefix)| prefix.next_offset() < log.start_offset()) {
+                truncations.push((name.to_owned(), log.start_offset()));
+            }
+        }
+        for (log, before) in truncations {
+            state.amend_frozen(&Command::Truncate { log: &log, before });
+        }
+    }
+
     /// Attaches the compacted prefixes that have lost less than what they would replace. If the
     /// command that attached one is lost, the payloads that it replaced may be gone already.
-    fn attach_better_prefixes(&mut self) {
-        let (state, holes) = (&mut self.view.state, &self.findings.holes);
+    fn attach_better_prefixes(&mut self) -> Result<()> {
+        let (view, holes) = (&mut self.view, &self.findings.holes);
         let lost_before = |log: &Log, end: Offset| -> u64 {
             let holes = holes.get(&log.id).into_iter().flatten();
             holes
                 .map(|hole| hole.end.min(end).saturating_sub(hole.start.max(log.start_offset())))
                 .sum()
         };
-        for prefix in &state.unattached_prefixes().map(str::to_owned).collect::<Vec<_>>() {
+        for prefix in &view.state.unattached_prefixes().map(str::to_owned).collect::<Vec<_>>() {
             let Some((name, _)) = prefix.split_once(COMPACTED_PREFIX) else { continue };
-            let Some((log, new)) = state.logs.get(name).zip(state.logs.get(prefix)) else {
+            let state = &view.state;
+            let Some(((slot, log), new)) = state.logs.find(name).zip(state.logs.get(prefix)) else {
                 continue;
             };
             let (id, end) = (log.id, new.next_offset());
             let old = state.compacted_prefix(id).map_or(0, |(_, _, old)| lost_before(old, end));
-            if lost_before(new, end) < old + lost_before(log, end) {
-                state.amend_frozen(&Command::Compact {
-                    log: name,
-                    id,
-                    prefix,
-                    end,
-                    checkpoint: b"",
-                });
+            if lost_before(new, end) >= old + lost_before(log, end) {
+                continue;
+            }
+            // The prefix of an unfinished pass can end anywhere.
+            let mut splits_payload = false;
+            for_each_payload(view, &[(slot, end..end + 1)].into(), |_, payload| {
+                splits_payload |=
+                    payload.offset < end && !self.findings.overlaps_hole(id, &(end..end + 1));
+            })?;
+            if !splits_payload {
+                let command = Command::Compact { log: name, id, prefix, end, checkpoint: b"" };
+                view.state.amend_frozen(&command);
             }
         }
+        Ok(())
     }
 
     /// Gives up the transactional payloads whose outcome is no longer recorded. A `read_committed`

@@ -142,6 +142,9 @@ impl View {
             replay.handle(JournalItem::Damage(Damage::new(name, "is missing")));
             replay.handle(JournalItem::OpenEnd);
         }
+        if is_exact {
+            catalog.check_newest_segment(&replay, sorted_end);
+        }
         replay.reached = replay.reached.max(sorted_end);
         replay.finish();
         catalog.check_later_segments(&replay.state, start.position)?;
@@ -424,6 +427,7 @@ impl<'a> Catalog<'a> {
             }
             let mut replay = Replay::new(format, state, sorted.end());
             (replay.has_checksum, replay.has_last_version) = (!is_salvaged, !is_salvaged);
+            replay.has_log_ids = !is_salvaged;
             replay.findings.has_unknown_losses = self.open_ended.contains(&id);
             if !has_producers || replay.findings.has_unknown_losses {
                 replay.degrade();
@@ -489,6 +493,18 @@ impl<'a> Catalog<'a> {
         Ok(())
     }
 
+    /// Reports that a directory's newest segment is missing, if a broker cannot sort its entries
+    /// again: its predecessor has been rewritten since, or a log has been compacted.
+    fn check_newest_segment(&mut self, replay: &Replay<'_>, sorted_end: Position) {
+        let Some(active) = self.listing.wal_segments.last().copied() else { return };
+        let newest = self.ids.last().and_then(|id| *self.segments.get(id)?);
+        let is_needed = newest.is_some_and(|newest| !newest.has_snapshot())
+            || replay.last_compaction >= Some(active);
+        if is_needed && sorted_end < active && self.damage.is_empty() {
+            self.damage.push(Damage::new(sorted_segment_name(sorted_end, 0), "is missing"));
+        }
+    }
+
     /// Reports the listed segments from `start` on that do not exist. The view does not need them,
     /// but a broker would.
     fn check_later_segments(&mut self, state: &State, start: Position) -> Result<()> {
@@ -515,14 +531,16 @@ impl<'a> Catalog<'a> {
                 continue;
             }
             let is_listed = self.ids.binary_search(&id).is_ok();
-            // An older snapshot lists segments that have been merged and deleted since.
+            // An older snapshot lists segments that have been merged and deleted since. An earlier
+            // generation can stand in for a missing one, too, but only after a repair.
             let other =
                 self.ids.iter().rfind(|other| other.0 == id.0).copied().filter(|_| !is_listed);
             if let Some(merged) = other.map(|other| self.get(other)).transpose()?.flatten()
                 && merged.trailer.end_position >= listed.sorted.trailer.end_position
                 && merged.trailer.end_position <= end
             {
-                parts.push(Part::from_segment(merged));
+                let is_corrupt = segment_id(&merged) < id && self.get(id)?.is_none();
+                parts.push(Part { is_corrupt, ..Part::from_segment(merged) });
                 continue;
             }
             let is_corrupt = !is_listed && self.get(id)?.is_none();
@@ -614,6 +632,9 @@ impl<'a> Catalog<'a> {
             for sorted in &segments {
                 let reader = sorted.open_without_wal(self.storage)?;
                 match reader.read_rows(number) {
+                    // The end of its index may be lost along with its trailer.
+                    _ if number >= sorted.trailer.block_count()
+                        && self.open_ended.contains(&segment_id(sorted)) => {}
                     Ok(rows) => {
                         for (name, slot, log) in rows {
                             state.logs.restore(slot, &name, log.summary);

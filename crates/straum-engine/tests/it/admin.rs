@@ -8,12 +8,12 @@ mod journal;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, OnceLock};
 
-use journal::{Contents, Files, Journal, Location, Workload, format, topic_log};
+use journal::{Contents, Files, Journal, Key, Location, Workload, format, topic_log};
 use straum_engine::admin::{self, AdminError, DumpItem, Report};
 use straum_engine::{
     Append, COMPACTED_PREFIX, Command, DeadLetters, DeliveryRules, OpenError, Outcome,
     ProducerEpoch, ProducerSequence, ShareAction, ShareCommand, ShareRanges, TransactionEnd,
-    TransactionalProducer, Transition, WriteBatch, system,
+    TransactionalProducer, Transition, system,
 };
 
 use crate::shares;
@@ -256,6 +256,104 @@ fn campaign_with_retries_and_lost_entries() {
             files.retain(|name, _| !lost.contains(&name));
             check_corrupt(&Location::new(true, &files), &expected, false, true);
         }
+    }
+}
+
+/// Compactions and truncations take effect in segments before those that their entries belong to.
+#[test]
+fn campaign_with_compaction() {
+    let seeds: u64 = std::env::var("STRAUM_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
+    for seed in 0..3 * seeds {
+        let (mut rng, is_bucket) = (fastrand::Rng::with_seed(seed), seed % 3 == 2);
+        let (location, mut journal, mut workload) = populate(is_bucket, seed, 0);
+        // Every record so far, and whether it is committed.
+        let mut history = BTreeMap::new();
+        for step in 0..30 {
+            workload.run(&mut journal, rng.usize(..5));
+            let (contents, log) = (journal.contents(), &workload.random_log());
+            history.extend(contents.records().map(|(key, payload)| {
+                (key.clone(), (payload.clone(), contents.committed.contains(key)))
+            }));
+            if rng.u8(..3) == 0 {
+                let before = rng.u64(..=contents.ends.get(log).copied().unwrap_or(0));
+                journal.write(&[Command::Truncate { log, before }]);
+            } else {
+                journal.compact(log, step);
+            }
+            journal.finish_maintenance();
+            journal.shut_down();
+            let (expected, intact) = (journal.contents(), location.files());
+            let newest =
+                |kind, count| intact.iter().rev().filter(move |it| it.0.contains(kind)).take(count);
+            let newest = (newest(".wal", 1).chain(newest(".sorted", 1)))
+                .chain(newest("entry/", 5).skip(1).chain(newest("segment/", 1)));
+            for (name, bytes) in newest.filter(|_| step > 4) {
+                let harms = harms(bytes, None, &mut rng);
+                for (harm, harmed) in rng.choose_multiple(harms, if is_bucket { 1 } else { 4 }) {
+                    println!("seed {seed}, step {step}: {name} {harm}");
+                    let mut files = intact.clone();
+                    files.remove(name);
+                    files.extend(harmed.map(|harmed| (name.clone(), harmed)));
+                    check_compacted(
+                        &Location::new(is_bucket, &files),
+                        &expected,
+                        &history,
+                        name.contains(".wal"),
+                    );
+                }
+            }
+        }
+    }
+}
+
+/// Checks the repair of a journal in which deleted records may reappear.
+fn check_compacted(
+    location: &Location,
+    expected: &Contents,
+    history: &BTreeMap<Key, (Vec<u8>, bool)>,
+    is_last_file: bool,
+) {
+    let report = match admin::verify(&location.storage(), &format(), &|_, _| ()) {
+        Err(AdminError::Storage(OpenError::NoJournal)) => return, // Its only file is gone.
+        assessment => assessment.unwrap().report(),
+    };
+    let trial = Location::new(location.is_bucket(), &location.files());
+    match trial.start(false).map(|mut journal| journal.finish_maintenance()) {
+        Ok(()) if is_last_file => {} // It may look like a torn write.
+        Ok(()) => {
+            let served = trial.start(false).unwrap().contents();
+            assert!(served == *expected || served.has_read_errors, "data is lost silently");
+        }
+        Err(error) => assert_ne!(report.damage, [], "{error}"),
+    }
+    if report.damage.is_empty() {
+        return;
+    }
+    repair(location);
+    assert_eq!(verify(location).damage, [], "after the repair of {report:?}");
+    let journal = location.start(false).unwrap();
+    let repaired = journal.contents();
+    assert!(!repaired.has_read_errors);
+    for (key, (payload, is_committed)) in history {
+        assert!(repaired.payloads.get(key).is_none_or(|it| it == payload), "{key:?} has moved");
+        assert!(
+            *is_committed || !repaired.committed.contains(key),
+            "{key:?} is aborted: {report:?}"
+        );
+    }
+    for key @ (log, offset) in expected.committed.difference(&repaired.committed) {
+        let offset = expected.starts[log].max(*offset);
+        let mut losses = report.losses.iter().filter(|(_, offsets)| offsets.contains(&offset));
+        let is_excused = match journal.engine().bounds(log) {
+            Some(bounds) if offset < bounds.start_offset => report.may_lack_compacted_records,
+            Some(bounds) if offset < bounds.last_stable_offset => false,
+            Some(bounds) if offset < bounds.next_offset => !report.lost_entries.is_empty(),
+            _ => report.has_unknown_losses,
+        };
+        assert!(
+            is_excused || losses.any(|(name, _)| journal::is_named(log, name)),
+            "{key:?} is lost: {report:?}"
+        );
     }
 }
 
@@ -803,13 +901,7 @@ fn compact(journal: &mut Journal, log: &str) {
     let prefix = &format!("{log}{COMPACTED_PREFIX}{end}");
     let count = end.try_into().unwrap();
     journal.write(&[Command::Append(Append { count, ..Append::new(prefix, b"p0 compacted") })]);
-    let batch = WriteBatch::from(Command::Compact { log, id, prefix, end, checkpoint: b"COMPACT" });
-    let Journal::Disk(engine) = journal else { unreachable!() };
-    // It is rejected while a segment is being sorted.
-    while engine.write(&batch).is_err() {
-        engine.sync(system::now()).unwrap();
-    }
-    engine.sync(system::now()).unwrap();
+    journal.write(&[Command::Compact { log, id, prefix, end, checkpoint: b"COMPACT" }]);
 }
 
 /// A rewritten segment has start offsets from after the compactions in the segments that follow it.
@@ -826,10 +918,7 @@ fn compacted_records_survive_the_loss_of_the_newest_segment_or_are_reported() {
             10 | 21 => compact(&mut journal, log),
             _ => {}
         }
-        let Journal::Disk(engine) = &mut journal else { unreachable!() };
-        while engine.has_pending_maintenance() {
-            engine.sync(system::now()).unwrap();
-        }
+        journal.finish_maintenance();
         if step < 10 || step % 2 == 0 {
             continue;
         }
@@ -859,10 +948,7 @@ fn lost_compaction_does_not_cost_the_records_that_it_has_kept() {
     let log = &topic_log(1, 0);
     (0..60).for_each(|_| _ = journal.append(log, &[b'p'; 200]));
     compact(&mut journal, log);
-    let Journal::Disk(engine) = &mut journal else { unreachable!() };
-    while engine.has_pending_maintenance() {
-        engine.sync(system::now()).unwrap();
-    }
+    journal.finish_maintenance();
     journal.append(log, b"p0");
     let corrupt = destroy(&location, ".wal", b"COMPACT");
     assert_eq!(verify(&corrupt).losses, []);
@@ -1366,6 +1452,56 @@ fn corrupt_trailer_does_not_hide_that_the_last_wal_segment_is_missing() {
     let report = verify(&with_corrupt_trailer(&Location::new(false, &files), 1));
 
     assert!(report.has_unknown_losses, "{report:?}");
+}
+
+#[test]
+fn compaction_of_a_new_log_survives_damage_to_the_segment_before_it() {
+    let (location, mut journal, _) = populate(false, 12, 0);
+    while location.files().keys().filter(|name| name.contains(".wal")).count() < 2 {
+        journal.append(&topic_log(1, 0), &[b'p'; 300]);
+    }
+    journal.append(&topic_log(2, 0), b"p0 superseded");
+    compact(&mut journal, &topic_log(2, 0));
+    for corrupt in [with_corrupt_trailer(&location, 1), without_newest_segments(&location, 1)] {
+        assert!(corrupt.start(false).is_err());
+        let verdict = check_corrupt(&corrupt, &journal.contents(), false, false);
+        assert_eq!(verdict, Verdict::RepairedWithoutLoss);
+    }
+}
+
+#[test]
+fn logs_survive_the_loss_of_their_part_of_the_newest_index() {
+    let (location, mut journal, _) = populate(false, 12, 0);
+    journal.write(&[Command::PutTopic {
+        register: "topic/t3",
+        id: 3,
+        partitions: 100,
+        max_total_partitions: 999,
+        metadata: b"",
+    }]);
+    (0..100).for_each(|partition| _ = journal.append(&topic_log(3, partition), b"p0"));
+    (0..200).for_each(|_| _ = journal.append(&topic_log(3, 0), b"p0"));
+    journal.finish_maintenance();
+    let mut files = location.files();
+    let (_, newest) = files.iter_mut().rfind(|(name, _)| name.contains(".sorted")).unwrap();
+    newest.truncate(newest.len() - TRAILER_BYTES - 4);
+    let corrupt = Location::new(false, &files);
+
+    repair(&corrupt);
+
+    assert_eq!(corrupt.start(false).unwrap().contents().ends, journal.contents().ends);
+}
+
+#[test]
+fn missing_segment_is_repaired_from_its_previous_generation() {
+    let (location, mut journal, _) = populate(true, 12, 60);
+    (0..30).for_each(|_| journal.append_to_all_logs(1));
+    let mut files = location.files();
+    files.remove(journal.listed_segments().iter().find(|name| !name.ends_with('0')).unwrap());
+
+    let verdict = check_corrupt(&Location::new(true, &files), &journal.contents(), false, false);
+
+    assert_eq!(verdict, Verdict::RepairedWithoutLoss);
 }
 
 #[test]

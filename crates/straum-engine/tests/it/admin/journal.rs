@@ -17,9 +17,9 @@ use straum_engine::shared::{
     PacingSettings, PutResponse, Replica, ReplicaSettings, Snapshot, entry_checksum,
 };
 use straum_engine::{
-    Append, Command, Engine, JournalId, Now, OffsetCommitMode, Options, Outcome, ProducerEpoch,
-    ProducerSequence, ReadBudget, ReadError, TransactionEnd, TransactionalProducer, WriteBatch,
-    partition_log, split_partition_log, system,
+    Append, COMPACTED_PREFIX, Command, Engine, JournalId, Now, OffsetCommitMode, Options, Outcome,
+    ProducerEpoch, ProducerSequence, ReadBudget, ReadError, Rejection, TransactionEnd,
+    TransactionalProducer, WriteBatch, partition_log, split_partition_log, system,
 };
 use tempfile::TempDir;
 
@@ -397,11 +397,14 @@ impl Journal {
             batch.push(command);
         }
         match self {
-            Self::Disk(engine) => {
-                let outcomes = engine.write(&batch).unwrap();
+            Self::Disk(engine) => loop {
+                let outcomes = engine.write(&batch);
                 engine.sync(Now { time_ms: engine.time_ms(), ..system::now() }).unwrap();
-                Ok(outcomes)
-            }
+                // A compaction is rejected while a segment is being sorted.
+                if !matches!(outcomes, Err(Rejection::Busy)) {
+                    break Ok(outcomes.unwrap());
+                }
+            },
             Self::Shared(shared) => {
                 shared.replica.propose(shared.now_ns, 1, &batch).unwrap();
                 shared.run()
@@ -438,6 +441,37 @@ impl Journal {
                 shared.replica.finish_rewrite(shared.now_ns, rewritten);
                 shared.run().unwrap();
             }
+        }
+    }
+
+    /// Deletes the aborted records and the control records of a log, and then the index of its
+    /// aborted transactions.
+    pub(super) fn compact(&mut self, log: &str, pass: usize) {
+        let (contents, Some(bounds)) = (self.contents(), self.engine().bounds(log)) else { return };
+        let (id, end) = (bounds.id, bounds.last_stable_offset);
+        let (prefix, mut next) = (&format!("{log}{COMPACTED_PREFIX}{pass}"), 0);
+        let mut commands = Vec::new();
+        for key in contents.committed.iter().filter(|key| key.0 == log).chain([&(log.into(), end)])
+        {
+            let count = (key.1 - next).try_into().unwrap();
+            let gap = (count > 0).then_some(Append { count, ..Append::new(prefix, PLACEHOLDER) });
+            let record = (key.1 < end).then(|| Append::new(prefix, &contents.payloads[key]));
+            commands.extend(gap.into_iter().chain(record).map(Command::Append));
+            next = key.1 + 1;
+        }
+        commands.chunks(3).for_each(|commands| _ = self.write(commands));
+        self.write(&[Command::Compact { log, id, prefix, end, checkpoint: b"" }]);
+        let index = &format!("{log}\0aborted");
+        let before = self.engine().bounds(index).map_or(0, |bounds| bounds.next_offset);
+        self.write(&[Command::Truncate { log: index, before }]);
+    }
+
+    /// Lets a directory finish sorting and rewriting its segments.
+    pub(super) fn finish_maintenance(&mut self) {
+        while let Self::Disk(engine) = self
+            && engine.has_pending_maintenance()
+        {
+            engine.sync(system::now()).unwrap();
         }
     }
 
@@ -481,13 +515,17 @@ impl Journal {
                     (from, is_complete) = (from + 1, false);
                     continue;
                 };
-                assert!(payloads.iter().next().unwrap().offset <= from, "a read skips offsets");
+                let first = payloads.iter().next().unwrap().offset;
+                assert!(first <= from, "a read skips offsets");
+                let may_straddle = from == bounds.start_offset || !is_complete;
+                assert!(first == from || may_straddle, "a read repeats offsets");
                 from = payloads.next_offset().unwrap();
                 for payload in payloads.iter().filter(|payload| payload.bytes != PLACEHOLDER) {
                     contents.payloads.insert((log.into(), payload.offset), payload.bytes.into());
                 }
             }
-            let search = engine.aborted_transactions(log, bounds.start_offset);
+            let prefix_end = engine.compacted_prefix(log).map_or(0, |prefix| prefix.end);
+            let search = engine.aborted_transactions(log, bounds.start_offset.max(prefix_end));
             match search.map_or(Ok(Vec::new()), |search| search.execute(u64::MAX)) {
                 Ok(mut aborted) if is_complete => {
                     // This is how Kafka's consumer filters aborted records.
@@ -498,7 +536,7 @@ impl Journal {
                     {
                         aborting.extend(
                             aborted
-                                .extract_if(.., |next| next.first_offset <= key.1)
+                                .extract_if(.., |next| next.first_offset.max(prefix_end) <= key.1)
                                 .map(|next| next.producer),
                         );
                         match (payload[0], u64::from(payload[1])) {
@@ -656,7 +694,7 @@ impl Workload {
         }
     }
 
-    fn random_log(&mut self) -> String {
+    pub(super) fn random_log(&mut self) -> String {
         topic_log(self.rng.u8(1..=if self.entries > 25 { 3 } else { 2 }), self.rng.u32(..2))
     }
 
