@@ -15,7 +15,7 @@ use straum_check::run::{RunObserver, RunProgress};
 use straum_check::time::{Nanos, SECOND};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
-use tokio::runtime::Runtime;
+use tokio::runtime::Builder;
 
 /// The maximum number of runs to detect an injected bug. Most bugs need one.
 const MAX_ATTEMPTS: u64 = 20;
@@ -77,8 +77,9 @@ impl RunObserver for HangWatchdog {
 
 #[test]
 fn checker_detects_every_injected_bug_without_false_positives() {
-    let runtime = Runtime::new().unwrap();
+    // On a shared runtime, the hundreds of client threads would starve the brokers.
     let start = |bug| {
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
         let address = listener.local_addr().unwrap();
         let server = in_memory_server();
@@ -86,7 +87,7 @@ fn checker_detects_every_injected_bug_without_false_positives() {
         runtime
             .spawn(straum::shares::run_maintenance(server.broker.clone(), server.metrics.clone()));
         runtime.spawn(accept_connections(server, listener, ListenerConfig::default()));
-        crate::faulty_broker::start_proxy(address, bug)
+        (crate::faulty_broker::start_proxy(address, bug), runtime)
     };
     let check_run = |bug: Option<Bug>, (transactions, share), address, seed| {
         // This bug is only visible if the producer has further batches in flight to the partition.
@@ -109,7 +110,8 @@ fn checker_detects_every_injected_bug_without_false_positives() {
             None => run_and_check_with(&settings, broker, &mut ()), // Finishes even on a busy machine.
         }
     };
-    let assert_detected = |bug: Bug, address| {
+    let assert_detected = |bug: Bug| {
+        let (address, _runtime) = start(Some(bug));
         let is_detected = |seed| {
             let workload = (bug.needs_transactions(), bug.needs_share_groups());
             let findings = check_run(Some(bug), workload, address, seed).findings;
@@ -122,11 +124,15 @@ fn checker_detects_every_injected_bug_without_false_positives() {
     };
     thread::scope(|scope| {
         for bug in Bug::all() {
-            let address = start(Some(bug));
-            scope.spawn(move || assert_detected(bug, address));
+            scope.spawn(move || assert_detected(bug));
         }
         for workload in [(false, false), (true, false), (false, true), (true, true)] {
-            scope.spawn(move || assert_valid(|| check_run(None, workload, start(None), 1)));
+            scope.spawn(move || {
+                assert_valid(|| {
+                    let (address, _runtime) = start(None);
+                    check_run(None, workload, address, 1)
+                });
+            });
         }
     });
 }
