@@ -4,13 +4,13 @@
 //! free pages between allocations are never returned. The process then exceeds its budget although
 //! its allocations do not: `docs/benchmarks.md` has the figures.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{io, thread};
 
 use crate::metrics::process::resident_bytes;
 
-/// The shortest time between two checks of the resident set size.
-const TRIM_INTERVAL: Duration = Duration::from_millis(50);
+/// The time between two checks of the resident set size.
+const CHECK_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Configures the allocator for a memory budget of `budget_bytes`. Must be called before any other
 /// thread is started.
@@ -34,25 +34,28 @@ pub(super) fn configure(budget_bytes: usize) {
 
 /// Starts a thread that returns free pages to the kernel while the process is near its budget.
 pub(super) fn start_trimming(budget_bytes: usize) -> io::Result<()> {
-    let trim = move || {
+    let (step_bytes, mut low_bytes) = (budget_bytes as u64 / 16, 0);
+    let watch = move || {
         loop {
-            let started = Instant::now();
-            trim_above(budget_bytes as u64 / 8 * 7);
-            // Trimming blocks allocations, so it gets at most a tenth of the time.
-            thread::sleep(TRIM_INTERVAL.max(9 * started.elapsed()));
+            thread::sleep(CHECK_INTERVAL);
+            let Some(bytes) = resident_bytes() else { continue };
+            low_bytes = bytes.min(low_bytes);
+            // Trimming blocks allocations, so it is repeated only once the process has grown again.
+            if bytes > (14 * step_bytes).max(low_bytes + step_bytes) {
+                trim();
+                low_bytes = resident_bytes().unwrap_or(0);
+            }
         }
     };
-    thread::Builder::new().name("trim-heap".to_owned()).spawn(trim).map(drop)
+    thread::Builder::new().name("trim-heap".to_owned()).spawn(watch).map(drop)
 }
 
-fn trim_above(max_resident_bytes: u64) {
-    if resident_bytes().is_some_and(|bytes| bytes > max_resident_bytes) {
-        #[expect(unsafe_code, reason = "there is no safe wrapper")]
-        // SAFETY: `malloc_trim` is thread-safe, and touches only memory that is not allocated.
-        unsafe {
-            libc::malloc_trim(0)
-        };
-    }
+fn trim() {
+    #[expect(unsafe_code, reason = "there is no safe wrapper")]
+    // SAFETY: `malloc_trim` is thread-safe, and touches only memory that is not allocated.
+    unsafe {
+        libc::malloc_trim(0)
+    };
 }
 
 #[cfg(test)]
@@ -63,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn free_pages_between_allocations_are_returned_only_above_the_limit() {
+    fn free_pages_between_allocations_are_returned() {
         let pagemap = File::open("/proc/self/pagemap").unwrap();
         let is_resident = |address: &&usize| {
             let (page, mut entry) = (**address / rustix::param::page_size(), [0; 8]);
@@ -73,9 +76,8 @@ mod tests {
         let (freed, _retained): (Vec<_>, Vec<_>) =
             (0..1_000).map(|_| (vec![1_u8; 100_000], vec![1_u8; 100_000])).unzip();
         let holes: Vec<_> = freed.into_iter().map(|it| it[50_000..].as_ptr().addr()).collect();
-        trim_above(u64::MAX);
         assert!(holes.iter().filter(is_resident).count() > 500);
-        trim_above(0);
+        trim();
         assert!(holes.iter().filter(is_resident).count() < 500);
     }
 }
