@@ -40,6 +40,9 @@ public final class Patch implements AutoCloseable {
       patch.replace("ensureConsistentMetadata", "shim.Broker.awaitMetadata();");
       patch.replace("waitTopicDeletion", "shim.Broker.awaitMetadata();");
       patch.prepend("createTopic", "$3 = 1;"); // The replication factor.
+      // A test that stops one of its three brokers stops the only one. A producer that noticed that in
+      // time would discard its metadata (KIP-899), and block in its next send.
+      patch.prepend("producer", "$1 = new java.util.HashMap($1); $1.putIfAbsent(\"metadata.recovery.strategy\", \"none\");");
     }
     try (Patch patch = new Patch("org.apache.kafka.common.test.junit.ClusterTestExtensions")) {
       // Runs a test once, instead of once with a combined and once with a separate controller.
@@ -97,8 +100,11 @@ public final class Patch implements AutoCloseable {
     for (CtMethod overload : overloads(method)) overload.setBody("{" + body + "}");
   }
 
+  /** Inserts code that changes the arguments, in the overloads that have any. */
   private void prepend(String method, String code) throws Exception {
-    for (CtMethod overload : overloads(method)) overload.insertBefore("{" + code + "}");
+    for (CtMethod overload : overloads(method)) {
+      if (overload.getParameterTypes().length > 0) overload.insertBefore("{" + code + "}");
+    }
   }
 
   private void append(String method, String code) throws Exception {
