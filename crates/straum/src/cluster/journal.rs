@@ -142,6 +142,8 @@ pub struct SharedJournal {
     gc_candidates: Option<(RequestToken, Vec<ObjectLocation>)>,
     /// The latest upload of a segment. The replica needs only one at a time.
     segment_upload: Option<AbortHandle>,
+    /// The entries that are being read, each with the latest repetition of that read, if any.
+    entry_reads: BTreeMap<Position, Option<AbortHandle>>,
     is_rewriting: bool,
     rewrite_at_ns: u64,
     gc_at_ns: u64,
@@ -218,6 +220,7 @@ impl SharedJournal {
             refusing_peers: Vec::new(),
             gc_candidates: None,
             segment_upload: None,
+            entry_reads: BTreeMap::new(),
             is_rewriting: false,
             rewrite_at_ns: limits.rewrite_pause_ns(),
             gc_at_ns: limits.gc_interval_ns,
@@ -409,6 +412,9 @@ impl SharedJournal {
                 self.replica.handle_put(now_ns, location, response);
             }
             StorageEvent::Get(position, requested_at_ns, entry) => {
+                if let Some(repetition) = self.entry_reads.remove(&position).flatten() {
+                    repetition.abort();
+                }
                 let response = match &entry {
                     EntryLookup::Found(bytes) => GetResponse::Found(bytes),
                     EntryLookup::Absent => GetResponse::NotFound,
@@ -560,14 +566,30 @@ impl SharedJournal {
                 }
             }
             Effect::Get { location: ObjectLocation::Entry(position) } => {
-                let applied = self.replica.journal_end();
-                self.runtime.spawn(async move {
-                    let lookup = store.journal.read(position, applied).await;
-                    events.send(StorageEvent::Get(position, now_ns, lookup)).ok();
-                });
+                self.get_entry(position, now_ns);
             }
             Effect::Get { .. } => {} // Only Maelstrom's journal gets `Run` objects.
             Effect::SendMessage { peer, bytes } => self.peers.send(peer, bytes),
+        }
+    }
+
+    /// Reads an entry. The replica repeats a read after about a second, and on a slow connection to
+    /// a bucket the repetitions would crowd out the first attempts. So only the read of the next
+    /// entry is repeated, and each repetition replaces the last. A database coalesces reads itself.
+    fn get_entry(&mut self, position: Position, now_ns: u64) {
+        let (store, events) = (self.store.clone(), self.event_sender.clone());
+        let applied = self.replica.journal_end();
+        let is_repeated = !store.profile.has_database() && self.entry_reads.contains_key(&position);
+        if is_repeated && position != applied.position {
+            return;
+        }
+        let read = self.runtime.spawn(async move {
+            let lookup = store.journal.read(position, applied).await;
+            events.send(StorageEvent::Get(position, now_ns, lookup)).ok();
+        });
+        let repetition = is_repeated.then(|| read.abort_handle());
+        if let Some(previous) = self.entry_reads.insert(position, repetition).flatten() {
+            previous.abort();
         }
     }
 

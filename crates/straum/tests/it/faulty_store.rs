@@ -30,6 +30,9 @@ pub(crate) struct FaultyStore {
     /// Whether every put hangs. Each holds a clone of `hanging_puts` meanwhile.
     pub(crate) hangs_on_put: AtomicBool,
     pub(crate) hanging_puts: Arc<()>,
+    /// Whether gets hang until this is cleared. Each holds a clone of `hanging_gets` meanwhile.
+    pub(crate) hangs_on_get: AtomicBool,
+    pub(crate) hanging_gets: Arc<()>,
     /// Whether every put succeeds without storing anything.
     pub(crate) loses_puts: AtomicBool,
     /// Whether every put and get fails.
@@ -92,6 +95,10 @@ impl ObjectStore for FaultyStore {
 
     async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
         self.check_reachable().await?;
+        let _counted = Arc::clone(&self.hanging_gets);
+        while self.hangs_on_get.load(Ordering::Relaxed) {
+            sleep(Duration::from_millis(100)).await;
+        }
         let mut object = self.inner.get_opts(path, options).await?;
         object.meta.last_modified -= self.clock_lag;
         Ok(object)

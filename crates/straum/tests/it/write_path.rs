@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::pin::pin;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -483,6 +484,20 @@ async fn assert_retry_arrives_once_and_in_order(brokers: &TestDeployment, client
 
 fn is_retriable(code: i16) -> bool {
     ResponseError::try_from_code(code).is_some_and(|error| error.is_retriable())
+}
+
+#[test]
+fn slow_reads_of_the_journal_do_not_pile_up() {
+    let mut simulation = cluster_with_topic(1);
+    let store = simulation.store(1);
+    store.hangs_on_get.store(true, Ordering::Relaxed);
+    let reads = [30, 60].map(|count| {
+        simulation.advance(seconds(count));
+        Arc::strong_count(&store.hanging_gets) - 1
+    });
+    assert!(reads[0] > 0 && reads[1] == reads[0], "{reads:?}");
+    store.hangs_on_get.store(false, Ordering::Relaxed);
+    run_clustered(&mut simulation, |brokers| async move { brokers.create_topic(0, "u", 1).await });
 }
 
 #[test]
