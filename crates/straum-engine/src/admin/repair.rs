@@ -16,6 +16,7 @@ use crate::files::names::{sorted_segment_name, wal_segment_name};
 use crate::objects::location::ObjectLocation;
 use crate::offset::Offset;
 use crate::predecessor::JournalEnd;
+use crate::shared::packing::payload_pointers;
 use crate::shared::segments::ListedSegment;
 
 type Emit<'a> = &'a mut dyn FnMut(u32, Chunk) -> Result<()>;
@@ -71,27 +72,35 @@ impl Assessment {
         let Some(sorted) = part.segment().filter(|_| !part.is_corrupt && is_listed) else {
             return Ok(false);
         };
-        let (mut rows, mut has_holes) = (BTreeMap::new(), false);
-        self.view.walk(index..index + 1, selection, Depth::Rows, &mut |_, item| {
-            if let Item::Row(slot, _, summary) = item {
-                let offsets = next_needed(slot, selection, output)..summary.next_offset;
-                has_holes |= self.findings.overlaps_hole(summary.id, &offsets);
-                rows.insert(slot, summary);
-            }
+        let data_objects = part.data_objects.clone().unwrap_or_default();
+        let depth = if part.data_objects.is_some() { Depth::Chunks } else { Depth::Rows };
+        let (mut rows, mut needs_rewrite) = (BTreeMap::new(), false);
+        self.view.walk(index..index + 1, selection, depth, &mut |_, item| {
+            needs_rewrite |= match item {
+                Item::Row(slot, _, summary) => {
+                    rows.insert(slot, summary);
+                    let offsets = next_needed(slot, selection, output)..summary.next_offset;
+                    self.findings.overlaps_hole(summary.id, &offsets)
+                }
+                // Garbage collection would delete a payload whose deletion is lost.
+                Item::Chunk(_, chunk) => payload_pointers(&chunk).any(|(pointer, _)| {
+                    !data_objects.iter().any(|it| it.contains(pointer.instance, pointer.number))
+                }),
+                Item::Damage(..) => false,
+            };
             Ok(())
         })?;
         // A rewrite drops the rows of deleted logs, and that deletion may be lost. Reads would
         // take the missing row to mean that the earlier segments have nothing of the log either.
-        has_holes |= output.logs.iter().any(|(slot, written)| {
+        needs_rewrite |= output.logs.iter().any(|(slot, written)| {
             selection[slot].start < written.next_offset && !rows.contains_key(slot)
         });
-        if !has_holes {
+        if !needs_rewrite {
             output.logs.extend(rows);
-            let data_objects = part.data_objects.clone().unwrap_or_default();
             let is_packed = data_objects.is_empty();
             output.segments.push(ListedSegment { sorted: **sorted, data_objects, is_packed });
         }
-        Ok(!has_holes)
+        Ok(!needs_rewrite)
     }
 
     fn rewrite_part(

@@ -377,6 +377,9 @@ impl<'a> Replay<'a> {
     /// Applies `Compact` to a log that may have had another id originally. The name of a partition's
     /// log is never reused either.
     fn compact_by_name(&mut self, log: &str, prefix: &str, end: Offset, checkpoint: &[u8]) {
+        if self.findings.has_unknown_losses {
+            self.reserve_offsets(log, end);
+        }
         let is_unnamed = self.unnamed_ends.remove(&log_name_crc(prefix)).is_some();
         let logs = &self.state.logs;
         let Some((id, start)) = logs.get(log).map(|it| (it.id, it.start_offset())) else { return };

@@ -121,7 +121,8 @@ impl View {
             catalog.replay(&mut replay)?;
         }
         let parts_end = if is_exact { packed_end } else { sorted_end };
-        let mut parts = catalog.parts(&replay.state, snapshot, parts_end)?;
+        let is_current = is_exact && replay.first_gap.is_none();
+        let mut parts = catalog.parts(&replay.state, is_current, snapshot, parts_end)?;
         if !is_exact {
             drop(replay);
             replay = catalog.piece_together(format, snapshot, &mut parts, sorted_end)?;
@@ -517,10 +518,12 @@ impl<'a> Catalog<'a> {
     }
 
     /// Returns the parts for the entries before `end`: the listed segments, if this is a shared
-    /// journal, and then those that the file names suggest.
+    /// journal, and then those that the file names suggest. `is_current` is whether a broker would
+    /// have the same list.
     fn parts(
         &mut self,
         state: &State,
+        is_current: bool,
         snapshot: Option<SortedSegment>,
         end: Position,
     ) -> Result<Vec<Part>> {
@@ -539,7 +542,7 @@ impl<'a> Catalog<'a> {
                 && merged.trailer.end_position >= listed.sorted.trailer.end_position
                 && merged.trailer.end_position <= end
             {
-                let is_corrupt = segment_id(&merged) < id && self.get(id)?.is_none();
+                let is_corrupt = is_current && self.get(id)?.is_none();
                 parts.push(Part { is_corrupt, ..Part::from_segment(merged) });
                 continue;
             }

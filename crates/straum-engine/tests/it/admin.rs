@@ -1470,6 +1470,49 @@ fn compaction_of_a_new_log_survives_damage_to_the_segment_before_it() {
 }
 
 #[test]
+fn compacted_prefix_makes_up_for_the_lost_end_of_its_log() {
+    let (location, mut journal, _) = populate(false, 12, 0);
+    let log = &topic_log(1, 0);
+    for count in [1, 2] {
+        journal.append(log, b"p0 superseded");
+        while location.files().keys().filter(|name| name.contains(".sorted")).count() < count {
+            journal.append(&topic_log(2, 0), b"p0");
+        }
+    }
+    compact(&mut journal, log);
+    journal.shut_down();
+    let corrupt = without_newest_segments(&location, 1);
+
+    repair(&corrupt);
+
+    let repaired = corrupt.start(false).unwrap().contents();
+    assert_eq!(
+        (&*repaired.payloads[&(log.clone(), 0)], repaired.ends[log]),
+        (&b"p0 compacted"[..], 2)
+    );
+}
+
+#[test]
+fn payload_whose_truncation_is_lost_is_not_garbage() {
+    let (location, mut journal, _) = populate(true, 12, 0);
+    let log = &topic_log(1, 0);
+    journal.append(log, &vec![b'p'; 70_000]);
+    while journal.listed_segments().len() < 2 {
+        journal.append(&topic_log(2, 0), &vec![b'p'; 30_000]);
+    }
+    let lost = Command::SetRegister { name: "LOST", value: None };
+    journal.write(&[Command::Truncate { log, before: 1 }, lost]);
+    journal.rewrite_segment();
+    let corrupt = destroy(&location, "entry/", b"LOST");
+
+    repair(&corrupt);
+
+    let mut repaired = corrupt.start(false).unwrap();
+    repaired.collect_garbage();
+    assert!(repaired.contents().payloads.contains_key(&(log.clone(), 0)));
+}
+
+#[test]
 fn logs_survive_the_loss_of_their_part_of_the_newest_index() {
     let (location, mut journal, _) = populate(false, 12, 0);
     journal.write(&[Command::PutTopic {

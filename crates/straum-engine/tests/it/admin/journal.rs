@@ -434,13 +434,30 @@ impl Journal {
             let commands: Vec<_> =
                 commands.chain([Command::SetRegister { name: "round", value: None }]).collect();
             self.write(&commands);
-            if let Self::Shared(shared) = self
-                && let Some(rewritten) =
-                    shared.replica.next_rewrite().and_then(|job| job.run().unwrap())
-            {
-                shared.replica.finish_rewrite(shared.now_ns, rewritten);
-                shared.run().unwrap();
+            self.rewrite_segment();
+        }
+    }
+
+    /// Runs the next rewrite of a shared journal.
+    pub(super) fn rewrite_segment(&mut self) {
+        if let Self::Shared(shared) = self
+            && let Some(rewritten) =
+                shared.replica.next_rewrite().and_then(|job| job.run().unwrap())
+        {
+            shared.replica.finish_rewrite(shared.now_ns, rewritten);
+            shared.run().unwrap();
+        }
+    }
+
+    pub(super) fn collect_garbage(&mut self) {
+        let Self::Shared(shared) = self else { unreachable!() };
+        let objects: Vec<_> =
+            shared.bucket.list().into_iter().map(|(location, _)| location).collect();
+        for _ in 0..3 {
+            for garbage in shared.replica.find_garbage(shared.now_ns, &objects) {
+                shared.bucket.delete(garbage).unwrap();
             }
+            shared.run().unwrap();
         }
     }
 
