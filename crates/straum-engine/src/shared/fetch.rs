@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::Effect;
 use super::read_barriers::{BarrierReason, ReadBarriers};
 use super::runs::RUN_ENTRIES;
-use super::store_latency::{InFlightRequest, StoreLatency};
-use super::{Effect, SECOND_NS};
+use super::store_latency::{InFlightRequest, StoreLatency, transfer_ns};
 use crate::objects::location::ObjectLocation;
 use crate::offset::Position;
 
@@ -22,10 +22,6 @@ const MAX_RUN_WINDOW: u64 = 16;
 /// The maximum total size of buffered out-of-order entries, in bytes (16 MiB). The last ones are
 /// dropped if they do not fit, and fetched again later.
 const MAX_BUFFERED_BYTES: usize = 16 << 20;
-
-/// A read gets another second for each this many bytes that it is expected to return. Repeating a
-/// slow download would only slow it further.
-const MIN_BYTES_PER_SECOND: usize = 1 << 20;
 
 #[derive(Debug)]
 pub(super) struct EntryFetcher {
@@ -227,7 +223,7 @@ impl EntryFetcher {
         effects: &mut Vec<Effect>,
     ) {
         self.discard_applied(next);
-        let transfer_ns = (self.expected_entry_bytes / MIN_BYTES_PER_SECOND) as u64 * SECOND_NS;
+        let transfer_ns = transfer_ns(self.expected_entry_bytes);
         for (location, request) in &mut self.in_flight {
             if request.deadline_ns <= now_ns {
                 latency.retry_request(request, now_ns);
@@ -328,6 +324,7 @@ impl EntryFetcher {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::shared::SECOND_NS;
 
     /// A paused replica resumes, and its peers announce entries far beyond those that it lacks.
     #[test]

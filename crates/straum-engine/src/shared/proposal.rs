@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::Effect;
-use super::store_latency::{InFlightRequest, StoreLatency};
+use super::store_latency::{InFlightRequest, StoreLatency, transfer_ns};
 use crate::objects::location::ObjectLocation;
 use crate::offset::Position;
 
@@ -47,7 +47,7 @@ impl Proposal {
         effects: &mut Vec<Effect>,
     ) -> Self {
         let entry: Arc<[u8]> = entry.into();
-        let proposal = Self {
+        let mut proposal = Self {
             position,
             entry,
             request: latency.start_request(now_ns),
@@ -57,7 +57,8 @@ impl Proposal {
         proposal
     }
 
-    fn emit_put(&self, effects: &mut Vec<Effect>) {
+    fn emit_put(&mut self, effects: &mut Vec<Effect>) {
+        self.request.deadline_ns += transfer_ns(self.entry.len());
         let location = ObjectLocation::Entry(self.position);
         effects.push(Effect::Put { location, bytes: Arc::clone(&self.entry) });
     }
@@ -116,5 +117,19 @@ impl Proposal {
     pub(super) fn next_timeout_ns(&self) -> Option<u64> {
         matches!(self.stage, ProposalStage::InFlight | ProposalStage::Failed)
             .then_some(self.request.deadline_ns)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shared::SECOND_NS;
+
+    #[test]
+    fn put_of_a_large_entry_is_not_repeated_while_it_may_be_uploading() {
+        let latency = &mut StoreLatency::new(1);
+        let mut proposal = Proposal::new(0, vec![0; 8 << 20], 0, latency, &mut Vec::new());
+        assert!(!proposal.check_timeout(8 * SECOND_NS));
+        assert!(proposal.check_timeout(10 * SECOND_NS));
     }
 }

@@ -9,6 +9,12 @@ const MAX_TIMEOUT_NS: u64 = SECOND_NS;
 
 const INITIAL_ESTIMATE_NS: u64 = 20 * MILLISECOND_NS;
 
+/// Returns the additional time that a request gets for its size: a second per MiB. Repeating a slow
+/// transfer would only slow it further.
+pub(super) fn transfer_ns(bytes: usize) -> u64 {
+    (bytes >> 20) as u64 * SECOND_NS
+}
+
 /// The store's round-trip estimate, and the random source for timeout jitter.
 #[derive(Debug)]
 pub(super) struct StoreLatency {
