@@ -190,6 +190,8 @@ impl ClusterLoop {
     /// # Errors
     /// Fails on a fatal error, after which the broker must be restarted.
     pub fn run_once(&mut self, now: Now) -> Result<bool, FatalError> {
+        // No job may run after a pause that only the next iteration will notice.
+        let latest_deadline = Instant::now() + Duration::from_millis(MAX_PAUSE_MS);
         self.handle_events()?;
         let pause_ms = now.elapsed_ms.saturating_sub(self.broker.now.elapsed_ms);
         self.cluster().membership.record_pause(pause_ms);
@@ -203,7 +205,7 @@ impl ClusterLoop {
         self.broker.set_time(now);
         self.apply_progress()?;
         self.mailbox.jobs.timer.stop(started_at, "group timers");
-        let deadline = Instant::now() + MAX_ITERATION_TIME;
+        let deadline = latest_deadline.min(Instant::now() + MAX_ITERATION_TIME);
         while self.cluster().is_ready && Instant::now() < deadline {
             if !self.mailbox.jobs.poll() {
                 match self.mailbox.jobs.arrivals.try_recv() {
