@@ -3,6 +3,7 @@ package shim;
 import java.io.IOException;
 import java.io.OutputStream;
 import java.io.PrintStream;
+import java.net.BindException;
 import java.net.ServerSocket;
 import java.net.Socket;
 import java.nio.file.Files;
@@ -40,6 +41,9 @@ public final class Broker {
   private static final String COMMAND = System.getProperty("broker.command");
   private static final boolean IS_KAFKA = COMMAND.contains("clients/kafka ");
   private static final Map<Short, Short> MAX_VERSIONS = new HashMap<>();
+  private static final int PORTS = 1000; // For each JVM.
+  private static final int FIRST_PORT = 14000 + PORTS * Integer.getInteger("jvm.index");
+  private static int usedPorts;
 
   final int port = freePort();
   final KafkaConfig config;
@@ -185,9 +189,14 @@ public final class Broker {
     StorageTool.execute(arguments, new PrintStream(OutputStream.nullOutputStream()));
   }
 
+  /** Ephemeral ports would not do: one can be handed out again before its broker listens on it. */
   private static int freePort() throws IOException {
-    try (ServerSocket socket = new ServerSocket(0)) {
-      return socket.getLocalPort();
+    for (int attempt = 1; ; attempt++) {
+      try (ServerSocket socket = new ServerSocket(FIRST_PORT + usedPorts++ % PORTS)) {
+        return socket.getLocalPort();
+      } catch (BindException inUse) {
+        if (attempt == PORTS) throw inUse;
+      }
     }
   }
 }
