@@ -51,8 +51,7 @@ pub(super) fn authorize_acl_request(
 ) -> Result<(), (ResponseError, String)> {
     authorizer.authorize_acl_access().map_err(|error| match error {
         ResponseError::SecurityDisabled => {
-            let reason =
-                "ACLs are not enforced: start a broker with --acls to enable authorization";
+            let reason = "ACLs are not enforced (--acls), so only a --super-user can manage them";
             (error, reason.into())
         }
         error => to_api_error(error),

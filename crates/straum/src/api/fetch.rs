@@ -9,6 +9,8 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
@@ -604,15 +606,20 @@ async fn read_remote(
     let counts: Vec<_> = topics.iter().map(|topic| topic.partitions.len()).collect();
     let mut reads = Vec::new();
     for topic in &mut topics {
-        reads.extend(topic.partitions.drain(..).map(|partition| (topic.name.clone(), partition)));
+        reads.extend(
+            topic.partitions.drain(..).map(|partition| (topic.name.clone(), topic.id, partition)),
+        );
     }
-    let reads = stream::iter(reads.into_iter().enumerate()).map(|(index, (name, partition))| {
-        let (health, scope) = (Arc::clone(call.server.broker.health()), Arc::clone(&call.scope));
-        let is_remote = partition.remote_log.is_some();
-        let locate =
-            move || (index, locate_partition_records(&health, &scope.memory, &name, partition));
-        async move { if is_remote { run_blocking(locate).await } else { Ok(locate()) } }
-    });
+    let reads =
+        stream::iter(reads.into_iter().enumerate()).map(|(index, (name, id, partition))| {
+            let (health, scope) =
+                (Arc::clone(call.server.broker.health()), Arc::clone(&call.scope));
+            let is_remote = partition.remote_log.is_some();
+            let locate = move || {
+                (index, locate_partition_records(&health, &scope.memory, &name, id, partition))
+            };
+            async move { if is_remote { run_blocking(locate).await } else { Ok(locate()) } }
+        });
     let mut located: Vec<_> = reads.buffer_unordered(concurrency).try_collect().await?;
     located.sort_unstable_by_key(|(index, _)| *index);
     let mut located = located.into_iter().map(|(_, partition)| partition);
@@ -645,7 +652,7 @@ fn locate_topic_records(
         let TopicFetchResult { name, id, traffic, partitions } = topic;
         let partitions = partitions
             .into_iter()
-            .map(|partition| locate_partition_records(health, memory, &name, partition))
+            .map(|partition| locate_partition_records(health, memory, &name, id, partition))
             .collect();
         TopicFetchResult { name, id, traffic, partitions }
     };
@@ -659,6 +666,7 @@ fn locate_partition_records(
     health: &StorageHealth,
     memory: &Reservation,
     topic: &TopicName,
+    topic_id: Uuid,
     partition: PartitionFetchResult<TransactionalReadPlan>,
 ) -> PartitionFetchResult<LocatedPayloads> {
     let planned_bytes = partition.records.as_ref().map_or(0, |read| read.records.size_bytes());
@@ -674,7 +682,9 @@ fn locate_partition_records(
         Err(reason) => {
             health.report_corruption(&reason);
             let index = partition.index;
-            tracing::error!(topic = topic.as_str(), partition = index, error = %reason, "failed to read records");
+            let topic =
+                if topic.is_empty() { URL_SAFE_NO_PAD.encode(topic_id) } else { topic.to_string() };
+            tracing::error!(topic, partition = index, error = %reason, "failed to read records");
             (Some(ResponseError::KafkaStorageError), None)
         }
     };

@@ -149,7 +149,8 @@ enum StorageError {
 fn next_step(error: &AdminError) -> &'static str {
     match error {
         AdminError::CorruptSource(_) => {
-            ". Run `straum storage verify` on the source to see what is affected"
+            ". Run `straum storage verify` on the source to see what is affected. The destination \
+             may now be incomplete; `straum storage repair` takes it back to its last complete copy"
         }
         AdminError::CorruptDestination(_)
         | AdminError::ForeignDestination
@@ -159,8 +160,8 @@ fn next_step(error: &AdminError) -> &'static str {
         }
         AdminError::InUse => ". Stop it, and run this command again",
         AdminError::Storage(OpenError::Incomplete) => {
-            ". Run that command again to finish it. `straum storage repair` helps only if an earlier \
-             copy to this location completed"
+            ". Run the interrupted command again to finish it. If an earlier copy completed, \
+             `straum storage repair` on the incomplete location goes back to that one"
         }
         _ => "",
     }
@@ -170,6 +171,9 @@ impl StorageError {
     fn admin(action: &str, location: &str) -> impl Fn(AdminError) -> Self {
         move |source| match source {
             AdminError::Storage(OpenError::NoJournal) => Self::Empty(location.to_owned()),
+            source @ AdminError::Storage(OpenError::Incomplete) => {
+                Self::Admin { action: format!("read {location}"), source }
+            }
             source => Self::Admin { action: action.to_owned(), source },
         }
     }

@@ -157,7 +157,7 @@ fn describe(code: ResponseError) -> &'static str {
         Code::CoordinatorNotAvailable | Code::CoordinatorLoadInProgress | Code::NotCoordinator => {
             "the coordinator is not available"
         }
-        Code::KafkaStorageError => "the broker's storage is full or failing; see its log",
+        Code::KafkaStorageError => "the broker's storage is full, failing or corrupt; see its log",
         Code::RequestTimedOut => "the broker timed out; the request may still take effect",
         _ => "the broker rejected the request",
     }

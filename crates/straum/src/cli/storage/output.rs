@@ -138,7 +138,7 @@ impl<W: Write> Printer<W> {
             let entries = if entries.is_empty() {
                 "the newest journal entries".into()
             } else {
-                format!("the lost journal entries ({})", entries.join(", "))
+                format!("the lost journal entries (at position {})", entries.join(", "))
             };
             writeln!(
                 out,
