@@ -645,7 +645,7 @@ impl<'a> Replay<'a> {
         self.settle(None);
         self.findings.has_unknown_losses |= self.is_degraded && !self.unnamed_ends.is_empty();
         if self.findings.has_unknown_losses {
-            self.reserve_committed_offsets();
+            self.reserve_known_offsets();
         }
         if self.first_gap.is_some() || self.findings.has_unknown_losses {
             self.restore_remaining_prefixes();
@@ -676,14 +676,18 @@ impl<'a> Replay<'a> {
         }
     }
 
-    fn reserve_committed_offsets(&mut self) {
+    /// Extends the logs to what consumers have reached, and to what is reported as lost.
+    fn reserve_known_offsets(&mut self) {
         let commits = self.state.committed_offsets.iter_from(Box::default());
         let commits = commits.map(|(key, stored)| (key, stored.offset));
         let shares = self.state.shares.range(..).map(|(key, share)| (key, share.next_offset()));
         let ends = commits
             .chain(shares)
             .filter_map(|(key, end)| Some((split_offset_key(key)?.1.to_owned(), end)));
-        for (name, end) in ends.collect::<Vec<_>>() {
+        let lost = self.state.logs.iter().filter_map(|(name, log)| {
+            Some((name.to_owned(), self.findings.holes.get(&log.id)?.last()?.end))
+        });
+        for (name, end) in ends.chain(lost).collect::<Vec<_>>() {
             self.reserve_offsets(&name, end);
         }
         self.publish();

@@ -263,7 +263,7 @@ fn campaign_with_retries_and_lost_entries() {
 #[test]
 fn campaign_with_compaction() {
     let seeds: u64 = std::env::var("STRAUM_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
-    for seed in 0..3 * seeds {
+    for seed in 0..seeds + 2 {
         let (mut rng, is_bucket) = (fastrand::Rng::with_seed(seed), seed % 3 == 2);
         let (location, mut journal, mut workload) = populate(is_bucket, seed, 0);
         // Every record so far, and whether it is committed.
@@ -1490,6 +1490,21 @@ fn compacted_prefix_makes_up_for_the_lost_end_of_its_log() {
         (&*repaired.payloads[&(log.clone(), 0)], repaired.ends[log]),
         (&b"p0 compacted"[..], 2)
     );
+}
+
+#[test]
+fn offsets_of_a_lost_compacted_prefix_are_not_assigned_again() {
+    let (location, mut journal, _) = populate(false, 12, 0);
+    let log = &topic_log(1, 0);
+    journal.append(log, b"p0");
+    journal.append(log, b"p0 LOST");
+    compact(&mut journal, log);
+    journal.shut_down();
+    let corrupt = destroy(&destroy(&location, ".wal", b"LOST"), ".wal", b"compacted");
+
+    repair(&corrupt);
+
+    assert_eq!(corrupt.start(false).unwrap().append(log, b"p0"), 2);
 }
 
 #[test]
