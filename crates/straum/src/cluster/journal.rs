@@ -82,6 +82,10 @@ const CONFIRM_INTERVAL_NS: u64 = 3_000 * NANOS_PER_MS;
 /// If the end of the journal has not been checked for this long, a put waits for a check.
 const HISTORY_CHECK_INTERVAL_NS: u64 = 1_000 * NANOS_PER_MS;
 
+/// The maximum number of history checks in flight, and so of puts to a bucket. Each check downloads
+/// an entry, and on a slow connection they would crowd each other out.
+const MAX_HISTORY_CHECKS: usize = 6;
+
 /// A proposal times out at this age, and the journal is unavailable if none completes in this time.
 /// Clients give up after 30 s by default (`request.timeout.ms`).
 const WRITE_TIMEOUT_NS: u64 = 25_000 * NANOS_PER_MS;
@@ -546,7 +550,8 @@ impl SharedJournal {
         let (store, events) = (self.store.clone(), self.event_sender.clone());
         match effect {
             // The replica repeats a put that gets no response.
-            Effect::Put { location: ObjectLocation::Entry(_), .. } if !self.is_ready() => {}
+            Effect::Put { location: ObjectLocation::Entry(_), .. }
+                if !self.is_ready() || self.history_checks >= MAX_HISTORY_CHECKS => {}
             // Another broker's entry was applied since the replica requested this put.
             Effect::Put { location: ObjectLocation::Entry(position), .. }
                 if position != self.replica.journal_end().position => {}

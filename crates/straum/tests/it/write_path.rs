@@ -501,6 +501,16 @@ fn slow_reads_of_the_journal_do_not_pile_up() {
 }
 
 #[test]
+fn slow_writes_to_the_journal_do_not_pile_up() {
+    let mut simulation = cluster_with_topic(1);
+    let store = simulation.store(1);
+    store.hangs_on_put.store(true, Ordering::Relaxed);
+    let _write = simulation.server(1).broker.propose(registers::set_register("test", b"").into());
+    simulation.advance(seconds(60));
+    assert!((1..10).contains(&(Arc::strong_count(&store.hanging_puts) - 1)));
+}
+
+#[test]
 fn produce_does_not_overtake_an_earlier_write_of_its_connection() {
     run_in_every_mode(|brokers| async move {
         brokers.create_topic(0, "t", 1).await;
