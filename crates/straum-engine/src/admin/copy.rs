@@ -15,7 +15,7 @@ use super::output::{Chunks, Output, pipe};
 use super::replay::INTERRUPTED;
 use super::storage::{Listing, Storage, segment_location};
 use super::verify::retained_bytes;
-use super::view::{View, segment_id};
+use super::view::{Extent, View, segment_id};
 use super::walk::{Depth, Item, Selection, listable_segment_bytes};
 use super::{AdminError, Damage, Progress, RecordFormat, Result, TopicNames, io_error};
 use crate::bytes::{ByteReader, put_varint};
@@ -110,7 +110,7 @@ pub fn copy(
     loop {
         let before_bytes = copied_bytes.load(Ordering::Relaxed);
         let attempt = || {
-            let view = View::open(source, format, false)?;
+            let view = View::open(source, format, Extent::Complete)?;
             view.require_complete()?;
             let mut run = CopyRun::resume(view, destination, format)?;
             run.copy_payloads(&copied_bytes, progress)?;
@@ -119,7 +119,12 @@ pub fn copy(
                 size_bytes: retained_bytes(&run.view.state),
                 time_ms: run.view.state.time_ms,
             };
-            run.finish(omitted_registers).map(|()| report)
+            match run.finish(omitted_registers) {
+                Err(AdminError::Storage(error @ OpenError::Corrupt { .. })) => {
+                    Err(AdminError::CorruptDestination(destination.to_damage(error)?))
+                }
+                result => result.map(|()| report),
+            }
         };
         let damage = match attempt() {
             Err(AdminError::CorruptSource(damage)) => damage,
@@ -149,7 +154,7 @@ impl<'a> CopyRun<'a> {
             copied_end: 0,
             own_end: 0,
         };
-        let copy = match View::open(destination, format, true) {
+        let copy = match View::open(destination, format, Extent::Incomplete) {
             Err(AdminError::Storage(OpenError::NoJournal))
                 if destination.list()?.segments.is_empty() =>
             {

@@ -6,7 +6,7 @@ use std::ops::Range;
 use super::entries::{JournalItem, read_entries};
 use super::storage::Storage;
 use super::verify::MAX_ROUNDS;
-use super::view::{View, segment_id};
+use super::view::{Extent, View, segment_id};
 use super::{Damage, LogName, RecordFormat, Result, TopicNames, io_error};
 use crate::command::share::{ShareAction, ShareCommand};
 use crate::command::{Command, PayloadRef, TransactionParticipant};
@@ -73,13 +73,13 @@ pub fn dump(
     format: &RecordFormat,
     visit: &mut dyn FnMut(DumpItem<'_>) -> io::Result<()>,
 ) -> Result<()> {
-    let mut view = View::open(storage, format, false)?;
+    let mut view = View::open(storage, format, Extent::Complete)?;
     // The activity of a running broker can look like damage once.
     for _ in 0..MAX_ROUNDS / 2 {
         if view.findings.damage.is_empty() {
             break;
         }
-        view = View::open(storage, format, false)?;
+        view = View::open(storage, format, Extent::Complete)?;
     }
     let topics = TopicNames::new(&view.state);
     let mut visit = |item: DumpItem<'_>| visit(item).map_err(io_error("the output"));

@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use super::replay::{Findings, INTERRUPTED};
 use super::storage::Storage;
-use super::view::{Source, View};
+use super::view::{Extent, Source, View};
 use super::walk::{Depth, Item, Selection};
 use super::{Damage, LogName, Progress, RecordFormat, Report, Result, TopicNames, TransactionRole};
 use crate::bytes::ByteReader;
@@ -19,6 +19,9 @@ use crate::state::log::{Log, LogId};
 
 /// The maximum number of times that a storage is read because its damage keeps changing.
 pub(super) const MAX_ROUNDS: usize = 8;
+
+/// The problem with a journal that has lost the entries which deleted some payloads.
+const LACKS_PAYLOADS: &str = "lacks payloads that its state refers to";
 
 /// The result of [`verify`], from which a repair can proceed.
 #[derive(Debug)]
@@ -50,19 +53,26 @@ pub fn verify(
     progress: Progress<'_>,
 ) -> Result<Assessment> {
     let (mut intact, mut previous_damage) = (HashSet::new(), Vec::new());
-    // A running broker deletes files and appends to the journal, which can look like damage once.
-    for round in 1.. {
-        let view = View::open(storage, format, false)?;
+    let mut assess = |extent| {
+        let view = View::open(storage, format, extent)?;
         let (findings, corrupt_objects, aborts) = Default::default();
         let mut assessment =
             Assessment { view, format: format.clone(), findings, corrupt_objects, aborts };
-        assessment.scan(&mut intact, progress)?;
+        assessment.scan(&mut intact, progress).map(|()| assessment)
+    };
+    // A running broker deletes files and appends to the journal, which can look like damage once.
+    for round in 1.. {
+        let mut assessment = assess(Extent::Complete)?;
         let damage = &assessment.findings.damage;
         let is_lasting = damage.iter().any(|damage| previous_damage.contains(damage));
         if round == MAX_ROUNDS && !damage.is_empty() && !is_lasting {
             return Err(super::AdminError::InUse);
         }
         if damage.is_empty() || *damage == previous_damage || round == MAX_ROUNDS {
+            if damage.iter().any(|damage| damage.problem == LACKS_PAYLOADS) {
+                drop(assessment);
+                assessment = assess(Extent::Truncated)?;
+            }
             assessment.rebuild_from_journal(&mut intact)?;
             assessment.reconcile_truncations();
             assessment.attach_better_prefixes()?;
@@ -175,9 +185,7 @@ impl Assessment {
         }
         drop(prefetch);
         if findings.damage.is_empty() && findings.has_losses() {
-            findings
-                .add_damage(Damage::new("the journal", "lacks payloads that its state refers to"));
-            findings.has_unknown_losses = true; // The entries that deleted them are lost.
+            findings.add_damage(Damage::new("the journal", LACKS_PAYLOADS));
         }
         for (index, part) in view.parts.iter_mut().enumerate() {
             part.is_corrupt |= corrupt.contains(&index);

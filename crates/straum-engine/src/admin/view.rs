@@ -92,14 +92,20 @@ pub(super) struct View {
     is_degraded: bool,
 }
 
+/// Which state of a storage a [`View`] shows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Extent {
+    /// The last complete state.
+    Complete,
+    /// The same, of a journal that is known to have lost its last entries.
+    Truncated,
+    /// The state that an interrupted copy had reached.
+    Incomplete,
+}
+
 impl View {
-    /// Opens the last complete state of a storage. With `includes_incomplete`, opens the state
-    /// that an interrupted copy had reached instead.
-    pub(super) fn open(
-        storage: &Storage,
-        format: &RecordFormat,
-        includes_incomplete: bool,
-    ) -> Result<Self> {
+    pub(super) fn open(storage: &Storage, format: &RecordFormat, extent: Extent) -> Result<Self> {
+        let includes_incomplete = extent == Extent::Incomplete;
         let listing = storage.list()?;
         let mut catalog = Catalog::new(storage, &listing)?;
         let is_rolled_back = !includes_incomplete && catalog.omit_incomplete()?;
@@ -141,6 +147,9 @@ impl View {
         if listing.wal_segments.last().is_some_and(|last| *last < sorted_end) {
             let name = wal_segment_name(replay.end.position.max(sorted_end));
             replay.handle(JournalItem::Damage(Damage::new(name, "is missing")));
+            replay.handle(JournalItem::OpenEnd);
+        }
+        if extent == Extent::Truncated {
             replay.handle(JournalItem::OpenEnd);
         }
         if is_exact {

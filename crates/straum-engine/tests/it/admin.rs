@@ -263,7 +263,8 @@ fn campaign_with_retries_and_lost_entries() {
 #[test]
 fn campaign_with_compaction() {
     let seeds: u64 = std::env::var("STRAUM_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
-    for seed in 0..seeds + 2 {
+    // Seed 96 loses the end of a transaction, and only a rewritten segment shows that.
+    for seed in (0..seeds).chain([2, 96]) {
         let (mut rng, is_bucket) = (fastrand::Rng::with_seed(seed), seed % 3 == 2);
         let (location, mut journal, mut workload) = populate(is_bucket, seed, 0);
         // Every record so far, and whether it is committed.
@@ -1129,11 +1130,11 @@ fn fenced_commit_does_not_commit_offsets_after_an_earlier_transaction_is_lost() 
     journal.write(&[end(TransactionalProducer { transaction, ..issuer }, false, b"a\x01")]);
     assert_eq!(journal.write(&[end(issuer, true, b"c\x01")]), [Outcome::NotInTransaction]);
     journal.shut_down();
-    let damaged = destroy(&location, "entry/", b"LOST");
+    let corrupt = destroy(&location, "entry/", b"LOST");
 
-    repair(&damaged);
+    repair(&corrupt);
 
-    let repaired = damaged.start(false).unwrap();
+    let repaired = corrupt.start(false).unwrap();
     repaired.contents().assert_subset_of(&journal.contents());
     assert!(repaired.engine().committed_offset("g", log).is_none());
 }
@@ -1162,11 +1163,11 @@ fn fenced_commit_does_not_commit_offsets_after_its_only_append_is_discarded() {
     journal.write(&[end(true, b"c\x01")]);
     journal.shut_down();
     assert!(journal.engine().committed_offset("g", log).is_none());
-    let damaged = destroy(&location, "entry/", b"LOST");
+    let corrupt = destroy(&location, "entry/", b"LOST");
 
-    repair(&damaged);
+    repair(&corrupt);
 
-    assert!(damaged.start(false).unwrap().engine().committed_offset("g", log).is_none());
+    assert!(corrupt.start(false).unwrap().engine().committed_offset("g", log).is_none());
 }
 
 #[test]
@@ -1329,11 +1330,11 @@ fn rejected_append_does_not_make_its_predecessor_a_duplicate() {
     journal.append(log, b"p0 LOST");
     assert_eq!(journal.write(&[append(1, Some(0))])[0].offset(), None);
     journal.shut_down();
-    let damaged = destroy(&location, "entry/", b"LOST");
+    let corrupt = destroy(&location, "entry/", b"LOST");
 
-    repair(&damaged);
+    repair(&corrupt);
 
-    assert_eq!(damaged.start(false).unwrap().write(&[append(0, None)]), [Outcome::Appended(1)]);
+    assert_eq!(corrupt.start(false).unwrap().write(&[append(0, None)]), [Outcome::Appended(1)]);
 }
 
 #[test]

@@ -152,9 +152,10 @@ fn next_step(error: &AdminError) -> &'static str {
             ". Run `straum storage verify` on the source to see what is affected. The destination \
              may now be incomplete; `straum storage repair` takes it back to its last complete copy"
         }
-        AdminError::CorruptDestination(_)
-        | AdminError::ForeignDestination
-        | AdminError::DivergedSource => {
+        AdminError::CorruptDestination(_) => {
+            ". Copy to an empty location instead, such as a new directory, prefix or ?schema=NAME"
+        }
+        AdminError::ForeignDestination | AdminError::DivergedSource => {
             ". It was not modified; copy to an empty location instead, such as a new \
              directory, prefix or ?schema=NAME"
         }
