@@ -64,7 +64,9 @@ pub use crate::objects::BlockingObjectStore;
 pub use crate::objects::location::ObjectLocation;
 pub use crate::predecessor::JournalEnd;
 pub use applied::AppliedChanges;
-pub use format::{FormatError, encode_empty_entry, entry_checksum, peer_message_type};
+pub use format::{
+    FormatError, encode_empty_entry, entry_checksum, peer_message_type, stated_entry_checksum,
+};
 pub use interface::{
     ChainFault, Effect, GetResponse, ObjectStorageSettings, Peer, PutResponse, ReplicaFailure,
     ReplicaOutput, ReplicaSettings, RequestToken,

@@ -83,6 +83,11 @@ pub fn entry_checksum(bytes: &[u8], position: Position) -> Result<u32, FormatErr
     decode_envelope(bytes, position).map(|envelope| envelope.checksum)
 }
 
+/// Returns the checksum that the first bytes of an entry state, without verifying it.
+pub fn stated_entry_checksum(head: &[u8]) -> Option<u32> {
+    ByteReader(head.get(2 + JOURNAL_ID_BYTES..)?).u32()
+}
+
 fn decode_envelope(bytes: &[u8], index: u64) -> Result<VerifiedEnvelope<'_>, FormatError> {
     let mut reader = ByteReader(bytes);
     let version = reader.byte().ok_or(FormatError::Malformed)?;

@@ -78,6 +78,9 @@ pub(super) async fn check_last_entry(
     end: JournalEnd,
 ) -> Result<(), CheckError> {
     let Some(position) = end.position.checked_sub(1) else { return Ok(()) };
+    if store.journal.confirms(position, end.checksum).await {
+        return Ok(());
+    }
     let fault = match store.journal.read(position, end).await {
         EntryLookup::Found(entry) if entry_checksum(&entry, position) == Ok(end.checksum) => {
             return Ok(());

@@ -27,7 +27,7 @@ use crate::cluster::peer_connections::{ControlMessage, PeerConnections};
 use crate::metadata::nodes::PeerAddress;
 use crate::storage::cluster_storage::ClusterStorage;
 use crate::storage::journal_store::EntryLookup;
-use crate::storage::ring::RING_ENTRIES;
+use crate::storage::ring::{RING_ENTRIES, SMALL_ENTRY_BYTES};
 
 const NANOS_PER_MS: u64 = 1_000_000;
 
@@ -82,8 +82,7 @@ const CONFIRM_INTERVAL_NS: u64 = 3_000 * NANOS_PER_MS;
 /// If the end of the journal has not been checked for this long, a put waits for a check.
 const HISTORY_CHECK_INTERVAL_NS: u64 = 1_000 * NANOS_PER_MS;
 
-/// The maximum number of history checks in flight, and so of puts to a bucket. Each check downloads
-/// an entry, and on a slow connection they would crowd each other out.
+/// The maximum number of history checks in flight, and so of puts to a bucket.
 const MAX_HISTORY_CHECKS: usize = 6;
 
 /// A proposal times out at this age, and the journal is unavailable if none completes in this time.
@@ -146,6 +145,8 @@ pub struct SharedJournal {
     gc_candidates: Option<(RequestToken, Vec<ObjectLocation>)>,
     /// The latest upload of a segment. The replica needs only one at a time.
     segment_upload: Option<AbortHandle>,
+    /// The latest put of an entry to a bucket.
+    entry_upload: Option<(Position, AbortHandle)>,
     /// The entries that are being read, each with the latest repetition of that read, if any.
     entry_reads: BTreeMap<Position, Option<AbortHandle>>,
     is_rewriting: bool,
@@ -224,6 +225,7 @@ impl SharedJournal {
             refusing_peers: Vec::new(),
             gc_candidates: None,
             segment_upload: None,
+            entry_upload: None,
             entry_reads: BTreeMap::new(),
             is_rewriting: false,
             rewrite_at_ns: limits.rewrite_pause_ns(),
@@ -612,13 +614,21 @@ impl SharedJournal {
             });
             return;
         }
+        // A repetition would compete with the upload for bandwidth. The HTTP layer hedges it.
+        if let Some((position, upload)) = &self.entry_upload
+            && *position == end.position
+            && !upload.is_finished()
+            && entry.len() > SMALL_ENTRY_BYTES
+        {
+            return;
+        }
         let lookahead = match now_ns.saturating_sub(self.history_checked_at_ns.unwrap_or(0)) {
             ..HISTORY_CHECK_INTERVAL_NS => None,
             HISTORY_CHECK_INTERVAL_NS..STALE_AFTER_NS => Some(Lookahead::NextEntry),
             _ => Some(Lookahead::Search),
         };
         self.history_checks += 1;
-        self.runtime.spawn(async move {
+        let upload = self.runtime.spawn(async move {
             let checked = match lookahead {
                 Some(lookahead) => history::check_end(&store, end, lookahead).await,
                 None => Ok(()),
@@ -635,6 +645,7 @@ impl SharedJournal {
             };
             events.send(StorageEvent::HistoryChecked(checked)).ok();
         });
+        self.entry_upload = Some((end.position, upload.abort_handle()));
     }
 
     /// Starts the maintenance that is due: trimming, and either a segment rewrite or a garbage

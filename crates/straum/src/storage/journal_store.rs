@@ -37,6 +37,12 @@ pub trait JournalStore: Debug + Send + Sync {
     /// Reads the entry at a position, for a reader that has applied everything before `applied`.
     fn read(&self, position: Position, applied: JournalEnd) -> BoxFuture<'_, EntryLookup>;
 
+    /// Returns whether a request of bounded size finds the entry with this position and checksum.
+    /// If it does not, only [`read`](Self::read) can tell.
+    fn confirms(&self, _position: Position, _checksum: u32) -> BoxFuture<'_, bool> {
+        Box::pin(ready(false))
+    }
+
     /// Searches beyond a position without an entry, and returns the position of a near entry.
     fn find_entry_after(&self, position: Position) -> BoxFuture<'_, Result<Option<Position>>>;
 

@@ -18,7 +18,9 @@ use object_store::{
 };
 use straum_engine::Position;
 use straum_engine::admin::StoredEntry;
-use straum_engine::shared::{FormatError, JournalEnd, ObjectLocation, PutResponse, entry_checksum};
+use straum_engine::shared::{
+    FormatError, JournalEnd, ObjectLocation, PutResponse, entry_checksum, stated_entry_checksum,
+};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::journal_store::{EntryLookup, JournalStore};
@@ -36,6 +38,9 @@ const MAX_ANCHOR_ATTEMPTS: usize = 5;
 const SEARCHED_SLOTS: usize = 2_048;
 /// The number of nearest, and of most recently modified, slots that such a search reads.
 const SAMPLED_SLOTS: usize = 3;
+
+/// The size in bytes up to which transferring an entry again costs about as much as any request.
+pub const SMALL_ENTRY_BYTES: usize = 32 << 10;
 
 /// A broker that catches up reads dozens of entries at once, without knowing their sizes. Of those
 /// above this size in bytes, it holds only the next few and as many later ones.
@@ -320,6 +325,21 @@ impl JournalStore for Ring {
                     EntryLookup::Unknown
                 }
             }
+        })
+    }
+
+    fn confirms(&self, position: Position, checksum: u32) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            let key = self.slot_key(position);
+            let head = self.store.inner.get_range(&key, 0..SMALL_ENTRY_BYTES as u64).await;
+            let head = head.unwrap_or_default();
+            head.strip_prefix(&position.to_le_bytes()).is_some_and(|entry| {
+                if head.len() < SMALL_ENTRY_BYTES {
+                    entry_checksum(entry, position) == Ok(checksum)
+                } else {
+                    stated_entry_checksum(entry) == Some(checksum)
+                }
+            })
         })
     }
 

@@ -3,7 +3,7 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -33,6 +33,7 @@ pub(crate) struct FaultyStore {
     /// Whether gets hang until this is cleared. Each holds a clone of `hanging_gets` meanwhile.
     pub(crate) hangs_on_get: AtomicBool,
     pub(crate) hanging_gets: Arc<()>,
+    pub(crate) largest_get_bytes: AtomicU64,
     /// Whether every put succeeds without storing anything.
     pub(crate) loses_puts: AtomicBool,
     /// Whether every put and get fails.
@@ -100,6 +101,7 @@ impl ObjectStore for FaultyStore {
             sleep(Duration::from_millis(100)).await;
         }
         let mut object = self.inner.get_opts(path, options).await?;
+        self.largest_get_bytes.fetch_max(object.range.end - object.range.start, Ordering::Relaxed);
         object.meta.last_modified -= self.clock_lag;
         Ok(object)
     }

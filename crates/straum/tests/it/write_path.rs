@@ -40,6 +40,7 @@ use straum::metadata::configs::TopicConfigs;
 use straum::metadata::credentials::{self, ScramCredential, ScramMechanism};
 use straum::metadata::{registers, topics};
 use straum::metrics::Metrics;
+use straum::storage::ring::SMALL_ENTRY_BYTES;
 use straum_engine::shared::JournalProfile;
 use straum_engine::{Append, Engine, WriteBatch, partition_log, system};
 use tokio::runtime;
@@ -502,12 +503,25 @@ fn slow_reads_of_the_journal_do_not_pile_up() {
 
 #[test]
 fn slow_writes_to_the_journal_do_not_pile_up() {
+    for (size_bytes, max_puts) in [(0, 9), (1 << 18, 1)] {
+        let mut simulation = cluster_with_topic(1);
+        let (store, value) = (simulation.store(1), vec![0; size_bytes]);
+        store.hangs_on_put.store(true, Ordering::Relaxed);
+        let _write =
+            simulation.server(1).broker.propose(registers::set_register("test", &value).into());
+        simulation.advance(seconds(60));
+        assert!((1..=max_puts).contains(&(Arc::strong_count(&store.hanging_puts) - 1)));
+    }
+}
+
+#[test]
+fn history_checks_do_not_download_a_large_entry() {
     let mut simulation = cluster_with_topic(1);
-    let store = simulation.store(1);
-    store.hangs_on_put.store(true, Ordering::Relaxed);
-    let _write = simulation.server(1).broker.propose(registers::set_register("test", b"").into());
-    simulation.advance(seconds(60));
-    assert!((1..10).contains(&(Arc::strong_count(&store.hanging_puts) - 1)));
+    let (store, value) = (simulation.store(1), vec![0; 1 << 18]);
+    let _write =
+        simulation.server(1).broker.propose(registers::set_register("test", &value).into());
+    simulation.advance(seconds(20));
+    assert_eq!(store.largest_get_bytes.load(Ordering::Relaxed), SMALL_ENTRY_BYTES as u64);
 }
 
 #[test]
