@@ -10,7 +10,7 @@ use straum_engine::WriteBatch;
 use super::admin::{AdminOperation, ApiError};
 use super::api_versions::FEATURES;
 use super::call::{ApiCall, CloseConnection};
-use super::{error_code_and_message, to_api_error};
+use super::error_code_and_message;
 use crate::broker::Broker;
 use crate::metadata::acls::Resource;
 use crate::metadata::cluster_version::ClusterVersion;
@@ -34,7 +34,9 @@ pub(crate) async fn handle(
         call.context.audit(Resource::Cluster, details).unless(request.validate_only)
     });
     let result = admin.propose(|image| {
-        call.context.authorizer(image).authorize_cluster().map_err(to_api_error)?;
+        call.context.authorizer(image).authorize_cluster().map_err(|error| {
+            (error, "updating features requires Alter on the cluster".to_owned())
+        })?;
         let (current, mut batch) = (image.cluster_version(), WriteBatch::default());
         updates.iter().try_for_each(|update| validate(update, current, limit))?;
         if let Some(level) = target.filter(|level| level.cast_unsigned() > current.level)

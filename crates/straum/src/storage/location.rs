@@ -32,8 +32,9 @@ pub enum LocationError {
     DataDirectory(String),
     /// A `--data-dir` holds the objects of a cluster.
     #[error(
-        "it holds the objects of a cluster, which --data-dir cannot read; use --store \
-         file:///DIRECTORY, or copy it to an empty directory with `straum storage copy FROM TO`"
+        "it holds the objects of a cluster, and is not a data directory; name it as \
+         file:///DIRECTORY (for `straum serve`, with --store), or convert it with \
+         `straum storage copy FROM TO`"
     )]
     ClusterObjects,
     /// The bucket's journal is in a database, and none was given.
