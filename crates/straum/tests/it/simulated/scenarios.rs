@@ -29,8 +29,7 @@ const fn seconds(count: u64) -> Duration {
 
 /// Starts a balanced cluster with `groups` consuming groups of two members each.
 fn cluster_with_groups(brokers: usize, groups: usize) -> Simulation {
-    let mut simulation = Simulation::new(brokers);
-    simulation.advance_until(Simulation::agrees_on_coordinators);
+    let mut simulation = Simulation::start_balanced(brokers);
     let mut client = simulation.client(1);
     simulation.wait_for(async move { client.create_topic("t", PARTITIONS, &[]).await });
     for (number, group) in GROUPS.iter().take(groups).enumerate() {
@@ -38,7 +37,7 @@ fn cluster_with_groups(brokers: usize, groups: usize) -> Simulation {
             simulation.spawn_member(group, RebalanceProtocol::for_group(number));
         }
     }
-    simulation.advance(seconds(90));
+    simulation.advance(seconds(20));
     simulation.reset_heartbeat_gaps();
     simulation
 }
