@@ -58,7 +58,8 @@ pub enum Command<'a> {
         /// Whether the committed offset may move backward.
         mode: OffsetCommitMode,
     },
-    /// Deletes a group's committed offset for a log.
+    /// Deletes a group's committed offset for a log. The empty group with the log `"\0"` is
+    /// reserved for empty entries, and has no effect.
     DeleteOffset {
         /// The group name.
         group: &'a str,

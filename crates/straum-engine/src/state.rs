@@ -116,6 +116,7 @@ impl State {
             Command::CommitOffset { group, log, offset, metadata, mode } => {
                 self.commit_offset(group, log, offset, metadata, mode)
             }
+            Command::DeleteOffset { .. } if *command == Command::NO_OP => Outcome::NotFound,
             Command::DeleteOffset { group, log } => {
                 let key = offset_key(group, log);
                 self.discard_staged_offsets(&key, RegisterVersion::MAX);

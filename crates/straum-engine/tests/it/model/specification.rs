@@ -209,6 +209,7 @@ impl Model {
                 }
                 Outcome::Done
             }
+            Command::DeleteOffset { group: "", log: "\0" } => Outcome::NotFound,
             Command::DeleteOffset { group, log } => {
                 let removed = self.committed_offsets.remove(&(group.to_owned(), log.to_owned()));
                 removed.map_or(Outcome::NotFound, |_| Outcome::Done)
