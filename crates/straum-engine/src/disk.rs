@@ -38,6 +38,7 @@ use crate::files::names::wal_segment_name;
 use crate::files::open_error::OpenError;
 use crate::files::{FileSystem, ignore_not_found, is_out_of_space};
 use crate::identity::JournalId;
+use crate::offset::Position;
 use crate::read::ColdStorage;
 use crate::sorted::SortedSegments;
 use crate::sorted::file::SortedSegment;
@@ -109,6 +110,8 @@ pub(crate) struct DiskStorage<F: FileSystem> {
     /// The size of the transaction markers appended since the active segment was created. They
     /// occupy memory but are not in the segment.
     marker_bytes: u64,
+    /// The position after the last entry that may have deleted payloads.
+    deletions_end: Position,
     /// The sort work that is due.
     sort_debt_bytes: usize,
     rewriter: SegmentRewriter<F::File>,
@@ -176,6 +179,7 @@ impl<F: FileSystem> DiskStorage<F> {
             sorted: Arc::new(sorted),
             sort_job,
             marker_bytes: 0,
+            deletions_end: end.position,
             sort_debt_bytes: 0,
             rewriter: SegmentRewriter::default(),
             rewrite_debt_bytes: 0,
@@ -235,6 +239,7 @@ impl<F: FileSystem> DiskStorage<F> {
         self.ensure_capacity(state, commands, WriteClass::of(commands, may_use_reserve))?;
         for command in commands {
             if self.rewriter.track_command(command, state) {
+                self.deletions_end = self.wal.end().position + 1;
                 self.track_deletion();
             }
             self.space.has_pinned_garbage |= shrinks_snapshot(command);
@@ -277,6 +282,7 @@ impl<F: FileSystem> DiskStorage<F> {
         let size_bytes = commands.iter().map(encoded_len).sum();
         if !self.can_fit(size_bytes, class) || self.exceeds_memory_limit() {
             self.make_room(state, size_bytes, class)?;
+            self.describe_predecessor(state); // Finishing a sort may have added an entry.
             self.check_compaction_allowed(commands)?;
         }
         Ok(())
@@ -384,6 +390,19 @@ impl<F: FileSystem> DiskStorage<F> {
             Err(_) => Err(self.failure.clone().unwrap_or_else(|| {
                 JournalFailure::new("run maintenance", &io::Error::other("the storage has failed"))
             })),
+        }
+    }
+
+    /// Seals the open commit group, for a segment that may omit the payloads deleted so far. Recovery
+    /// takes a corrupt last entry for a torn write, so an empty entry follows a deletion.
+    fn seal_deletions(&mut self, state: &mut State) {
+        self.wal.seal_commit_group();
+        if self.wal.end().position == self.deletions_end && !self.wal.is_empty() {
+            self.describe_predecessor(state);
+            if self.wal.can_fit(encoded_len(&Command::NO_OP)) {
+                self.wal.push(&Command::NO_OP, state.time_ms);
+                self.wal.seal_commit_group();
+            }
         }
     }
 
@@ -514,8 +533,10 @@ impl<F: FileSystem> DiskStorage<F> {
         let Some(sort_job) = &mut self.sort_job else { return Ok(()) };
         let slice = sort_job.run_slice(&*self.files, &self.wal_refs, state, slice_bytes);
         if sort_job.is_written() && sort_job.required_ops.is_none() {
-            self.wal.seal_commit_group();
-            sort_job.required_ops = Some(self.wal.queued_op_count());
+            self.seal_deletions(state);
+            if let Some(sort_job) = &mut self.sort_job {
+                sort_job.required_ops = Some(self.wal.queued_op_count());
+            }
         }
         let slice = slice.map_err(|error| self.classify_io_error("sort a segment", &error))?;
         self.sort_debt_bytes = self.sort_debt_bytes.saturating_sub(slice.worked_bytes);
@@ -542,13 +563,14 @@ impl<F: FileSystem> DiskStorage<F> {
 
     /// Finds and rewrites sorted segments with many dead payloads. Does one slice of work, if that
     /// much is due.
-    fn run_due_rewrite_work(&mut self, state: &State) -> Result<(), Rejection> {
+    fn run_due_rewrite_work(&mut self, state: &mut State) -> Result<(), Rejection> {
         let slice_bytes = self.work_slice_bytes();
         if self.rewrite_debt_bytes < slice_bytes || !self.has_rewrite_work() {
             return Ok(());
         }
         self.rewrite_debt_bytes = 0;
         if self.rewriter.may_install_segment() {
+            self.seal_deletions(state);
             self.make_durable()?;
         }
         let is_disk_full = self.full_reason().is_some();
