@@ -676,7 +676,8 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Extends the logs to what consumers have reached, and to what is reported as lost.
+    /// Extends the logs to what consumers have reached, to what is reported as lost, and to their
+    /// last indexed abort.
     fn reserve_known_offsets(&mut self) {
         let commits = self.state.committed_offsets.iter_from(Box::default());
         let commits = commits.map(|(key, stored)| (key, stored.offset));
@@ -687,7 +688,11 @@ impl<'a> Replay<'a> {
         let lost = self.state.logs.iter().filter_map(|(name, log)| {
             Some((name.to_owned(), self.findings.holes.get(&log.id)?.last()?.end))
         });
-        for (name, end) in ends.chain(lost).collect::<Vec<_>>() {
+        let aborts = self.state.logs.iter().filter_map(|(name, index)| {
+            // An entry's timestamp field holds the offset of the control record.
+            Some((name.strip_suffix(ABORTED_INDEX_SUFFIX)?.to_owned(), index.max_time_ms() + 1))
+        });
+        for (name, end) in ends.chain(lost).chain(aborts).collect::<Vec<_>>() {
             self.reserve_offsets(&name, end);
         }
         self.publish();

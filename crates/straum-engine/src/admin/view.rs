@@ -439,7 +439,8 @@ impl<'a> Catalog<'a> {
             (replay.has_checksum, replay.has_last_version) = (!is_salvaged, !is_salvaged);
             replay.has_log_ids = !is_salvaged;
             replay.findings.has_unknown_losses = self.open_ended.contains(&id);
-            if !has_producers || replay.findings.has_unknown_losses {
+            replay.is_degraded = !has_producers;
+            if replay.findings.has_unknown_losses {
                 replay.degrade();
             }
             return Ok((Some(sorted), replay));
@@ -637,11 +638,13 @@ impl<'a> Catalog<'a> {
         while parts.pop_if(|part| part.segment().is_none()).is_some() {}
         let segments: Vec<_> = parts.iter().rev().filter_map(Part::segment).collect();
         let end = segments.first().map_or_else(JournalEnd::default, |newest| newest.end());
+        // A rewrite of the snapshot's segment has start offsets from a later time.
+        let original = snapshot.filter(|snapshot| snapshot.trailer.end_position == end.position);
         let (mut state, mut has_all_rows) = (State::default(), true);
         for number in
             0..segments.iter().map(|sorted| sorted.trailer.block_count()).max().unwrap_or(0)
         {
-            for sorted in &segments {
+            for sorted in original.iter().chain(segments.iter().map(|sorted| &***sorted)) {
                 let reader = sorted.open_without_wal(self.storage)?;
                 match reader.read_rows(number) {
                     // The end of its index may be lost along with its trailer.

@@ -1528,9 +1528,8 @@ fn payload_whose_truncation_is_lost_is_not_garbage() {
     assert!(repaired.contents().payloads.contains_key(&(log.clone(), 0)));
 }
 
-#[test]
-fn logs_survive_the_loss_of_their_part_of_the_newest_index() {
-    let (location, mut journal, _) = populate(false, 12, 0);
+/// Creates more logs than fit into one row block of a segment.
+fn fill_row_block(journal: &mut Journal) {
     journal.write(&[Command::PutTopic {
         register: "topic/t3",
         id: 3,
@@ -1539,6 +1538,130 @@ fn logs_survive_the_loss_of_their_part_of_the_newest_index() {
         metadata: b"",
     }]);
     (0..100).for_each(|partition| _ = journal.append(&topic_log(3, partition), b"p0"));
+}
+
+/// Appends to a log until the active WAL segment is sorted, and returns the new segment's name.
+fn sort_active_segment(location: &Location, journal: &mut Journal, log: &str) -> String {
+    let wal = location.files().into_keys().rfind(|name| name.contains(".wal")).unwrap();
+    let is_successor = |name: &String| name.contains(".sorted") && name[..20] == wal[..20];
+    loop {
+        journal.append(log, b"p0 too small to stay in the WAL");
+        journal.finish_maintenance();
+        if let Some(name) = location.files().into_keys().find(is_successor) {
+            return name;
+        }
+    }
+}
+
+/// Returns a copy of a directory in which a file is corrupt at the first occurrence of `marker`.
+fn corrupt_at(location: &Location, name: &str, marker: &[u8]) -> Location {
+    let mut files = location.files();
+    let bytes = files.get_mut(name).unwrap();
+    let pos = bytes.windows(marker.len()).position(|window| window == marker).unwrap();
+    bytes[pos] ^= 1;
+    Location::new(false, &files)
+}
+
+/// Returns the producer with the transactional id `x`.
+fn current_issuer(journal: &Journal) -> TransactionalProducer<'static> {
+    let producer = journal.engine().transaction("x").unwrap().producer;
+    TransactionalProducer { transactional_id: "x", producer, transaction: 0 }
+}
+
+fn end_transaction(issuer: TransactionalProducer<'_>, is_commit: bool) -> Command<'_> {
+    let control_record = if is_commit { b"c\x01" } else { b"a\x01" };
+    let (bumps_epoch, new_producer_id) = (true, 9);
+    Command::EndTransaction(TransactionEnd {
+        issuer,
+        is_commit,
+        bumps_epoch,
+        new_producer_id,
+        control_record,
+    })
+}
+
+/// An index entry beyond the end of its log would end the search for later aborts.
+#[test]
+fn log_does_not_end_before_its_last_indexed_abort() {
+    let (location, mut journal, _) = populate(false, 12, 0);
+    let (log, filler, issuer) = (&topic_log(1, 0), &topic_log(2, 0), current_issuer(&journal));
+    journal.append(log, b"p0");
+    fill_row_block(&mut journal);
+    sort_active_segment(&location, &mut journal, filler);
+    let ProducerEpoch { id, epoch } = issuer.producer;
+    let producer = Some(ProducerSequence { id, epoch, first_sequence: 0 });
+    let append = Append { producer, transaction: Some(0), ..Append::new(log, b"d\x01") };
+    journal.write(&[Command::Append(append), end_transaction(issuer, false)]);
+    let newest = sort_active_segment(&location, &mut journal, filler);
+    let corrupt = corrupt_at(&location, &newest, log.as_bytes());
+
+    repair(&corrupt);
+
+    assert_eq!(corrupt.start(false).unwrap().append(log, b"p0"), 3);
+}
+
+#[test]
+fn offsets_of_a_transaction_survive_the_loss_of_producer_state() {
+    let (location, mut journal, _) = populate(false, 12, 0);
+    let (log, issuer) = (&topic_log(1, 0), current_issuer(&journal));
+    for id in 10..20 {
+        let producer = Some(ProducerSequence { id, epoch: 0, first_sequence: 0 });
+        journal.write(&[Command::Append(Append { producer, ..Append::new(log, b"p0") })]);
+    }
+    let base = sort_active_segment(&location, &mut journal, log);
+    journal.write(&[Command::StageOffset { issuer, group: "g", log, offset: 1, metadata: b"" }]);
+    sort_active_segment(&location, &mut journal, log);
+    journal.write(&[end_transaction(issuer, true)]);
+    journal.shut_down();
+    let corrupt = corrupt_at(&location, &base, b"topic/t1");
+
+    repair(&corrupt);
+
+    assert!(corrupt.start(false).unwrap().engine().committed_offset("g", log).is_some());
+}
+
+#[test]
+fn deletion_that_a_segment_reflects_is_not_taken_for_a_torn_write() {
+    let (location, mut journal, _) = populate(false, 12, 0);
+    let log = &topic_log(1, 0);
+    (0..3).for_each(|_| _ = sort_active_segment(&location, &mut journal, log));
+    compact(&mut journal, log);
+    journal.finish_maintenance();
+    let corrupt = destroy(&location, ".wal", b"COMPACT");
+    assert!(corrupt.start(false).is_err());
+
+    repair(&corrupt);
+
+    assert!(corrupt.start(false).unwrap().contents() == journal.contents());
+}
+
+/// The segments that a repair rewrites have the start offsets from the end of the journal.
+#[test]
+fn compacted_records_survive_an_interrupted_repair() {
+    let (location, mut journal, _) = populate(false, 12, 0);
+    let (log, filler) = (&topic_log(1, 0), &topic_log(2, 0));
+    journal.append(log, b"p0 superseded");
+    sort_active_segment(&location, &mut journal, filler);
+    journal.append(filler, b"p0 LOST");
+    let [older, newest] = [(); 2].map(|()| sort_active_segment(&location, &mut journal, filler));
+    compact(&mut journal, log);
+    journal.shut_down();
+    let corrupt = corrupt_at(&corrupt_at(&location, &older, b"LOST"), &newest, b"STRAUM");
+    let mut files = corrupt.files();
+    repair(&corrupt);
+    files.extend(corrupt.files().into_iter().filter(|(name, _)| name.starts_with(&older[..20])));
+    let interrupted = Location::new(false, &files);
+
+    repair(&interrupted);
+
+    let payloads = interrupted.start(false).unwrap().contents().payloads;
+    assert_eq!(payloads[&(log.clone(), 0)], b"p0 compacted");
+}
+
+#[test]
+fn logs_survive_the_loss_of_their_part_of_the_newest_index() {
+    let (location, mut journal, _) = populate(false, 12, 0);
+    fill_row_block(&mut journal);
     (0..200).for_each(|_| _ = journal.append(&topic_log(3, 0), b"p0"));
     journal.finish_maintenance();
     let mut files = location.files();
