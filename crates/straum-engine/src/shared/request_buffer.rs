@@ -29,7 +29,8 @@ const FORWARD_MARGIN_DIVISOR: u64 = 8;
 /// The age at which an upload counts as stalled, in nanoseconds.
 const STALL_NS: u64 = 2 * SECOND_NS;
 
-/// The maximum number of uploads in flight.
+/// The number of uploads in flight from which requests linger until their object is full. They must
+/// not linger longer, because requests that are flushed together cannot be split across entries.
 const MAX_UPLOADS: usize = 16;
 
 /// The total size of buffered requests at which new requests are rejected, in bytes.
@@ -218,7 +219,7 @@ impl RequestBuffer {
         slot_of: impl Fn(&str) -> u32,
         mut put: impl FnMut(ObjectLocation, Arc<[u8]>),
     ) {
-        let is_full = self.open.body.len() >= TARGET_OBJECT_BYTES && self.can_upload();
+        let is_full = self.open.body.len() >= TARGET_OBJECT_BYTES;
         let follower = self.follower.take();
         let is_awaited = follower.as_ref().is_some_and(|it| !it.logs.is_disjoint(&self.open.logs));
         if is_full || is_awaited || self.next_timeout_ns().is_some_and(|at_ns| at_ns <= now_ns) {
@@ -317,4 +318,22 @@ fn encode_append_reference(append: &Append<'_>, pointer: &PayloadPointer, body: 
     let size_bytes = u32::try_from(append.payload.len()).expect("a payload is at most 1 GiB");
     let append = Append { payload: &encoded_pointer, ..*append };
     put_command(&Command::AppendRef(PayloadRef { append, size_bytes }), body);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_behind_stalled_uploads_are_flushed_in_bounded_groups() {
+        let profile = JournalProfile::Bucket;
+        let (mut buffer, mut local) =
+            (RequestBuffer::new(1, profile, 0), LocalRequestQueue::new(1, profile));
+        let request = Command::Append(Append::new("log", &vec![0; 100_000])).into();
+        while buffer.push(0, 1, &request, &mut local).is_ok() {
+            buffer.flush_if_due(0, &mut local, |_| 0, |_, _| ());
+            assert!(buffer.open.body.len() < TARGET_OBJECT_BYTES);
+        }
+        assert!(buffer.flushed.len() <= 2 * MAX_UPLOADS);
+    }
 }
