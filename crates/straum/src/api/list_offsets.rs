@@ -232,16 +232,19 @@ async fn search_and_scan(
     target: SearchTarget,
     min_time_ms: Option<u64>,
 ) -> Result<Result<Option<ScannedBatch>, ResponseError>, CloseConnection> {
-    let (server, memory) = (&call.server, call.scope.memory.account().empty_reservation());
+    // Each blocking job holds this, because it continues if the client hangs up. Jobs that are not
+    // paid for could fill the thread pool, and then wait for each other.
+    let memory = Arc::new(call.scope.memory.account().empty_reservation());
     let log = Arc::clone(&partition.log);
     let search = move |broker: &Broker| broker.engine().search_from(&log, from, target);
     let search = call.plan_read(&memory, search, |it| read_memory_bytes(it.max_payload_bytes()));
     let Some(search) = search.await? else { return Ok(Ok(None)) };
-    let offset = match run_blocking(|| search.execute()).await? {
+    let held = Arc::clone(&memory);
+    let offset = match run_blocking(|| (search.execute(), held).0).await? {
         Ok(Some(found)) => found.offset.max(from),
         Ok(None) => return Ok(Ok(None)),
         Err(error) => {
-            server.broker.health().report_corruption(&error);
+            call.server.broker.health().report_corruption(&error);
             let SearchedPartition { topic, index, .. } = partition;
             tracing::warn!(topic, partition = index, %error, "timestamp lookup failed");
             return Ok(Err(ResponseError::KafkaStorageError));
@@ -257,13 +260,16 @@ async fn search_and_scan(
         read_memory_bytes(read.size_bytes().max(read.max_excess_bytes()))
     });
     let Some((read, start)) = read.await? else { return Ok(Ok(None)) };
-    let Ok(payloads) = run_blocking(|| read.fetch()).await? else {
+    let held = Arc::clone(&memory);
+    let Ok(payloads) = run_blocking(|| (read.fetch(), held).0).await? else {
         return Ok(Err(ResponseError::KafkaStorageError));
     };
     let is_compressed = |bytes| batch::read_header(bytes).is_some_and(|it| it.compression != 0);
     let is_plain = !payloads.iter().any(|payload| is_compressed(payload.bytes));
     memory.resize(payloads.iter().map(|payload| payload.bytes.len()).sum());
+    let held = Arc::clone(&memory);
     let scan = move |decompressor: &Decompressor| {
+        let _held = &held;
         let stored = payloads.iter().next()?;
         let found = scan_batch(&stored, decompressor, min_time_ms, saturating_i64(start));
         Some(ScannedBatch { found, next_offset: stored.offset + u64::from(stored.count) })

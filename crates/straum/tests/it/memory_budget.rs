@@ -19,7 +19,7 @@ use kafka_protocol::messages::{
 use straum::api::server::ServerState;
 use straum::api::session::Session;
 use straum::broker::BrokerOptions;
-use straum::limits::memory::CONNECTION_BYTES;
+use straum::limits::memory::{CONNECTION_BYTES, READ_THREAD_BYTES};
 use straum::limits::shares::{MIN_MEMORY_BYTES, MemoryShares};
 use straum::metadata::registers::set_register;
 use straum::net::connection;
@@ -313,6 +313,30 @@ async fn cold_batch_in_a_cluster_is_not_read_without_memory_for_the_largest() {
         hog.resize(0);
         assert!(client.receive().await.is_some());
     }
+}
+
+#[test]
+fn timestamp_lookup_keeps_its_memory_after_its_client_hangs_up() {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    runtime.enable_all().max_blocking_threads(1).build().unwrap().block_on(async {
+        let server = small_server();
+        let (references, mut client) = (Arc::strong_count(&server), Client::new(&server));
+        client.create_topic("t", 1, &[]).await;
+        client.produce("t", batch_of(1)).await;
+        // The lookup cannot end while this occupies the only thread.
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        tokio::task::spawn_blocking(move || released.recv());
+        let is_charged = || server.limits.memory.usage().used_bytes > READ_THREAD_BYTES;
+        client.send(&encode_frame(&list_offsets_request("t", &[0], 0), 5, 1)).await;
+        wait_until(is_charged).await;
+
+        drop(client);
+        wait_until(|| Arc::strong_count(&server) == references).await;
+
+        assert!(is_charged());
+        drop(release);
+        wait_until(|| !is_charged()).await;
+    });
 }
 
 #[tokio::test]
