@@ -172,9 +172,12 @@ impl Compactor {
         };
         let spawned = thread::Builder::new().name("compaction".into()).spawn(work);
         let outcome = match spawned {
-            Ok(_) => outcome
-                .await
-                .unwrap_or_else(|_| Err(io::Error::other("the compaction thread panicked"))),
+            Ok(thread) => {
+                let outcome = outcome.await;
+                // Detaching a thread while it exits can crash the process (glibc bug 19951).
+                tokio::task::spawn_blocking(|| thread.join());
+                outcome.unwrap_or_else(|_| Err(io::Error::other("the compaction thread panicked")))
+            }
             Err(error) => Err(error),
         };
         let elapsed = started_at.elapsed();
