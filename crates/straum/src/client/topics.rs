@@ -1,5 +1,7 @@
 //! Topic metadata and sizes, and the operations that create, grow, empty and delete topics.
 
+use std::collections::BTreeMap;
+
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
 use kafka_protocol::messages::create_topics_request::{CreatableTopic, CreatableTopicConfig};
@@ -20,9 +22,6 @@ use super::cluster::{BrokerInfo, Cluster};
 use super::connection::Endpoint;
 use super::error::{ClientError, Result, Subject, check};
 use super::{Client, Results, TopicPartition, by_topic, topic_name, wire_string};
-
-/// The offset in `DeleteRecords` that stands for the high watermark.
-const HIGH_WATERMARK: i64 = -1;
 
 /// A topic's metadata.
 #[derive(Clone, Debug)]
@@ -272,32 +271,37 @@ impl Client {
         Ok(())
     }
 
-    /// Deletes all records of the partitions, and returns their new log start offsets.
+    /// Deletes each partition's records before an offset, and returns the new log start offsets.
     pub async fn delete_records(
         &self,
-        partitions: &[TopicPartition],
+        before: &BTreeMap<TopicPartition, i64>,
     ) -> Results<TopicPartition, i64> {
-        self.route(partitions.to_vec(), |leader, partitions| async move {
-            let entries = partitions.iter().map(|it| {
-                let entry = DeleteRecordsPartition::default().with_partition_index(it.partition);
-                (it, entry.with_offset(HIGH_WATERMARK))
-            });
-            let topics = by_topic(entries).map(|(name, entries)| {
-                DeleteRecordsTopic::default().with_name(name).with_partitions(entries)
-            });
-            let request = DeleteRecordsRequest::default()
-                .with_topics(topics.collect())
-                .with_timeout_ms(self.broker_timeout_ms());
-            let mut results = Results::new();
-            for topic in self.send_to(&leader, &request).await?.topics {
-                for result in topic.partitions {
-                    let partition = TopicPartition::new(&topic.name, result.partition_index);
-                    let checked = check(result.error_code, None, || Subject::topic(&topic.name));
-                    results.insert(partition, checked.map(|()| result.low_watermark));
+        self.route(
+            before.keys().cloned().collect::<Vec<TopicPartition>>(),
+            |leader, partitions| async move {
+                let entries = partitions.iter().map(|it| {
+                    let entry =
+                        DeleteRecordsPartition::default().with_partition_index(it.partition);
+                    (it, entry.with_offset(before[it]))
+                });
+                let topics = by_topic(entries).map(|(name, entries)| {
+                    DeleteRecordsTopic::default().with_name(name).with_partitions(entries)
+                });
+                let request = DeleteRecordsRequest::default()
+                    .with_topics(topics.collect())
+                    .with_timeout_ms(self.broker_timeout_ms());
+                let mut results = Results::new();
+                for topic in self.send_to(&leader, &request).await?.topics {
+                    for result in topic.partitions {
+                        let partition = TopicPartition::new(&topic.name, result.partition_index);
+                        let checked =
+                            check(result.error_code, None, || Subject::topic(&topic.name));
+                        results.insert(partition, checked.map(|()| result.low_watermark));
+                    }
                 }
-            }
-            Ok(results)
-        })
+                Ok(results)
+            },
+        )
         .await
     }
 }

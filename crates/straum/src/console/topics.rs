@@ -245,9 +245,9 @@ pub(super) async fn grow_topic(caller: &Caller, request: GrowTopic) -> Result {
 /// Deletes all records of a topic.
 pub(super) async fn empty_topic(caller: &Caller, request: TopicQuery) -> Result {
     let partitions = caller.client.describe_topic(&request.topic).await?.partitions();
-    // Do not empty only some partitions because a leader is already known to be down.
-    require_all(caller.client.resolve_offsets(&partitions, OffsetSpec::Latest).await)?;
-    require_all(caller.client.delete_records(&partitions).await)?;
+    // With explicit offsets, a delayed request cannot delete records that were written since.
+    let ends = require_all(caller.client.resolve_offsets(&partitions, OffsetSpec::Latest).await)?;
+    require_all(caller.client.delete_records(&ends).await)?;
     Ok(Value::Null)
 }
 
