@@ -540,7 +540,9 @@ impl Replica {
         for (_, log) in self.applied.state().logs.iter() {
             let chunks =
                 log.chunks_in_memory().filter(|chunk| chunk.next_offset() > log.start_offset());
-            for (pointer, _) in chunks.filter_map(|chunk| packing::payload_pointers(chunk).last()) {
+            let live =
+                chunks.map(|it| it.copy_to_chunk(it.seek(log.start_offset()), it.end_cursor()));
+            for (pointer, _) in live.filter_map(|chunk| packing::payload_pointers(&chunk).last()) {
                 let number = newest.entry(pointer.instance).or_default();
                 *number = pointer.number.max(*number);
             }

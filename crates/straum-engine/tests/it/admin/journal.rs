@@ -282,6 +282,9 @@ impl Location {
         if !has_last_entry || bucket.find_entry_after(end.position).unwrap().is_some() {
             return Err(format!("the entries around {} are missing or different", end.position));
         }
+        for object in shared.replica.newest_data_objects() {
+            bucket.get(object).map_err(|error| error.to_string())?;
+        }
         Ok(Journal::Shared(Box::new(shared)))
     }
 }
