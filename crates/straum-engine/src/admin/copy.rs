@@ -195,6 +195,11 @@ impl<'a> CopyRun<'a> {
         if !copy.listing.segments.is_empty() && !previous.as_ref().is_some_and(is_ours) {
             return Err(AdminError::ForeignDestination);
         }
+        // Without a snapshot, no segment list shows this.
+        if copy.parts.first().is_some_and(|first| first.positions.start > 0) {
+            let damage = Damage::new(destination.segment_name((0, 0)), "is missing");
+            return Err(AdminError::CorruptDestination(damage));
+        }
         if previous.as_ref().is_some_and(|previous| previous.source_end > view.end.position)
             || has_diverged(&view, &copy, format)?
         {

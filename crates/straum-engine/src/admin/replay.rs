@@ -142,7 +142,8 @@ pub(super) struct Replay<'a> {
     /// The latest register version before the last lost entry.
     stale_version: RegisterVersion,
     /// The transactions that a lost entry may have ended or fenced, with their producer and number:
-    /// those that were open then, and those whose first payload in a log has been discarded.
+    /// those that were open then, those whose first payload in a log has been discarded, and those
+    /// whose end the replay has rejected.
     interrupted: BTreeMap<Box<str>, (ProducerEpoch, u64)>,
     /// The transactions that the last entry has ended, if the state is degraded.
     doubtful_ends: Vec<DoubtfulEnd>,
@@ -361,8 +362,14 @@ impl<'a> Replay<'a> {
             _ => None,
         };
         let outcome = self.state.apply(command, PayloadLocation::Memory);
-        self.doubtful_ends
-            .extend(doubtful_end.filter(|_| matches!(outcome, Outcome::ProducerAssigned(_))));
+        if matches!(outcome, Outcome::ProducerAssigned(_)) {
+            self.doubtful_ends.extend(doubtful_end);
+        } else if let Command::EndTransaction(end) = command
+            && self.is_degraded
+            && let Some(open) = self.state.open_transactions.get(end.issuer.transactional_id)
+        {
+            self.interrupt(vec![Arc::clone(open)]);
+        }
         if let Some(key) = assumed_producer.filter(|_| !matches!(outcome, Outcome::Appended(_))) {
             self.state.remove_producer(key);
         }

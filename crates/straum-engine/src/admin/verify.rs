@@ -324,7 +324,10 @@ impl Assessment {
             let Some((_, log)) = view.state.logs.get_by_slot(slot) else { return };
             let scan = scans.entry(slot).or_insert_with(|| TransactionScan::new(log.id));
             let offsets = payload.offset..payload.offset + u64::from(payload.count);
-            if findings.overlaps_hole(log.id, &(scan.next..offsets.end)) {
+            // An earlier repair may have replaced a control record.
+            if payload.bytes == format.placeholder
+                || findings.overlaps_hole(log.id, &(scan.next..offsets.end))
+            {
                 scan.undecided.extend(mem::take(&mut scan.open));
             }
             scan.next = offsets.end;

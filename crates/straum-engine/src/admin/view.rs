@@ -348,6 +348,11 @@ impl<'a> Catalog<'a> {
         if header.journal_id != self.journal_id || header.first_position != first {
             return None;
         }
+        // A copy or a repair stores payloads without any of the journal's registers.
+        let (mut state, reader) = (State::default(), sorted.open_without_wal(self.storage).ok()?);
+        sorted.trailer.is_incomplete = sorted.has_snapshot()
+            && reader.restore_state_items(&mut state).is_ok()
+            && state.registers.iter_from(Box::default()).all(|(_, it)| it.version == 0);
         self.salvaged.insert(id);
         self.open_ended.extend((!sorted.confirms_end(&file)).then_some(id));
         Some(sorted)

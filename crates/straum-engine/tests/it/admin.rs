@@ -1025,34 +1025,97 @@ fn last_append_that_a_lost_entry_invalidates_is_reported() {
 
 #[test]
 fn second_repair_does_not_restore_aborted_records() {
-    let (location, mut journal, _) = populate(true, 12, 0);
-    let (log, transactional_id) = (&topic_log(1, 0), "x");
-    let producer = journal.engine().transaction(transactional_id).unwrap().producer;
-    let sequence =
-        Some(ProducerSequence { id: producer.id, epoch: producer.epoch, first_sequence: 0 });
-    let append =
-        Append { producer: sequence, transaction: Some(0), ..Append::new(log, b"d\x01 aborted") };
-    journal.write(&[Command::Append(append)]);
-    (0..12).for_each(|_| _ = journal.append(log, b"p0 plain"));
-    let issuer = TransactionalProducer { transactional_id, producer, transaction: 0 };
-    let abort = TransactionEnd {
-        issuer,
-        is_commit: false,
-        bumps_epoch: true,
-        new_producer_id: 9,
-        control_record: b"a\x01",
-    };
-    journal.write(&[
-        Command::EndTransaction(abort),
-        Command::SetRegister { name: "THE ABORT", value: None },
-    ]);
+    for commits_later in [false, true] {
+        let (location, mut journal, _) = populate(true, 12, 0);
+        let (log, issuer) = (&topic_log(1, 0), current_issuer(&journal));
+        journal.write(&[first_append(issuer, log, b"d\x01 aborted")]);
+        (0..12).for_each(|_| _ = journal.append(log, b"p0 plain"));
+        if commits_later {
+            // The abort is replayed, but the offset of its control record is unknown.
+            journal.append(log, b"p0 LOST");
+            journal.append(&topic_log(2, 0), b"p0 LOST");
+            journal.write(&[end_transaction(issuer, false)]);
+            let next = current_issuer(&journal);
+            journal.write(&[first_append(next, log, b"d\x01"), end_transaction(next, true)]);
+        } else {
+            let lost = Command::SetRegister { name: "LOST", value: None };
+            journal.write(&[end_transaction(issuer, false), lost]);
+        }
+        journal.shut_down();
+        let mut location = destroy(&location, "entry/", b"LOST");
+        if commits_later {
+            location = destroy(&location, "entry/", b"LOST");
+        }
+        repair(&location);
+        let location = destroy(&location, "segment/", b"p0 plain");
+        repair(&location);
+        location.start(false).unwrap().contents().assert_subset_of(&journal.contents());
+    }
+}
+
+/// A lost transaction shifts the numbers of the later ones.
+#[test]
+fn abort_that_the_replay_rejects_does_not_leave_its_transaction_open() {
+    let (location, mut journal, _) = populate(false, 12, 0);
+    let issuer = current_issuer(&journal);
+    journal.write(&[first_append(issuer, &topic_log(2, 0), b"d\x01 LOST")]);
+    journal.write(&[end_transaction(issuer, false)]);
+    let issuer = current_issuer(&journal);
+    journal.write(&[first_append(issuer, &topic_log(1, 0), b"d\x01 timed out")]);
+    let transaction = journal.engine().transaction("x").unwrap().number;
+    journal.write(&[end_transaction(TransactionalProducer { transaction, ..issuer }, false)]);
     journal.shut_down();
-    let expected = journal.contents();
-    let location = destroy(&location, "entry/", b"THE ABORT");
-    repair(&location);
-    let location = destroy(&location, "segment/", b"p0 plain");
-    repair(&location);
-    location.start(false).unwrap().contents().assert_subset_of(&expected);
+    let corrupt = destroy(&location, ".wal", b"LOST");
+
+    repair(&corrupt);
+
+    let mut repaired = corrupt.start(false).unwrap();
+    repaired.write(&[end_transaction(issuer, true)]);
+    assert_eq!(repaired.contents().committed, [].into());
+}
+
+#[test]
+fn start_does_not_need_the_data_object_of_a_deleted_payload() {
+    let (location, mut journal, _) = populate(true, 12, 0);
+    let log = &topic_log(1, 0);
+    journal.append(log, &vec![b'p'; 70_000]);
+    journal.append(log, b"p0");
+    assert!(destroy(&location, "data/", b"p").start(false).is_err());
+    journal.write(&[Command::Truncate { log, before: 1 }]);
+    assert!(destroy(&location, "data/", b"p").start(false).is_ok());
+}
+
+/// Returns a backup whose third copy was interrupted, its source, and the contents of its second.
+fn interrupted_backup(is_bucket: bool) -> (Location, Location, Contents) {
+    let (source, mut journal, _) = populate(false, 12, 0);
+    let (backup, files) = (Location::new(is_bucket, &Files::new()), OnceLock::new());
+    for _ in 0..2 {
+        journal.append(&topic_log(1, 0), b"p0");
+        copy(&source, &backup).unwrap();
+    }
+    let copied = journal.contents();
+    journal.append(&topic_log(1, 0), b"p0");
+    let progress = |_, _| _ = files.get_or_init(|| backup.files());
+    admin::copy(&source.storage(), &backup.storage(), &format(), &[], &progress).unwrap();
+    (Location::new(is_bucket, files.get().unwrap()), source, copied)
+}
+
+#[test]
+fn corrupt_trailer_does_not_hide_that_a_copy_is_incomplete() {
+    let (backup, _, copied) = interrupted_backup(false);
+    let corrupt = with_corrupt_trailer(&backup, 1);
+    assert!(copy(&corrupt, &Location::new(false, &Files::new())).is_err());
+
+    repair(&corrupt);
+
+    assert!(corrupt.start(false).unwrap().contents() == copied);
+}
+
+#[test]
+fn copy_is_not_resumed_without_its_first_segment() {
+    let (backup, source, _) = interrupted_backup(true);
+    let resumed = copy(&source, &destroy(&backup, "segment/", b"STRAUM"));
+    assert!(matches!(resumed, Err(AdminError::CorruptDestination(_))), "{resumed:?}");
 }
 
 #[test]
@@ -1568,6 +1631,17 @@ fn current_issuer(journal: &Journal) -> TransactionalProducer<'static> {
     TransactionalProducer { transactional_id: "x", producer, transaction: 0 }
 }
 
+/// Returns the first append of a transaction to a log.
+fn first_append<'a>(
+    issuer: TransactionalProducer<'_>,
+    log: &'a str,
+    payload: &'a [u8],
+) -> Command<'a> {
+    let ProducerEpoch { id, epoch } = issuer.producer;
+    let producer = Some(ProducerSequence { id, epoch, first_sequence: 0 });
+    Command::Append(Append { producer, transaction: Some(0), ..Append::new(log, payload) })
+}
+
 fn end_transaction(issuer: TransactionalProducer<'_>, is_commit: bool) -> Command<'_> {
     let control_record = if is_commit { b"c\x01" } else { b"a\x01" };
     let (bumps_epoch, new_producer_id) = (true, 9);
@@ -1588,10 +1662,7 @@ fn log_does_not_end_before_its_last_indexed_abort() {
     journal.append(log, b"p0");
     fill_row_block(&mut journal);
     sort_active_segment(&location, &mut journal, filler);
-    let ProducerEpoch { id, epoch } = issuer.producer;
-    let producer = Some(ProducerSequence { id, epoch, first_sequence: 0 });
-    let append = Append { producer, transaction: Some(0), ..Append::new(log, b"d\x01") };
-    journal.write(&[Command::Append(append), end_transaction(issuer, false)]);
+    journal.write(&[first_append(issuer, log, b"d\x01"), end_transaction(issuer, false)]);
     let newest = sort_active_segment(&location, &mut journal, filler);
     let corrupt = corrupt_at(&location, &newest, log.as_bytes());
 
