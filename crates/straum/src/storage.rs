@@ -55,6 +55,9 @@ const BLOCKS_PER_PREFETCH: u64 = 8;
 /// The maximum number of concurrent requests for object sizes.
 const MAX_CONCURRENT_HEADS: usize = 32;
 
+/// The number of parts that one read awaits at once. Each takes a few KiB, however small it is.
+const MAX_CONCURRENT_PARTS: usize = 512;
+
 /// The reason why a storage URL cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreOpenError {
@@ -369,10 +372,12 @@ impl BlockingObjectStore for Store {
         parts: &[(ObjectLocation, Range<u64>)],
         consume: &mut dyn FnMut(&[u8]),
     ) -> io::Result<()> {
-        let parts = parts.iter().map(|(location, range)| self.read_range(*location, range.clone()));
-        let parts = self.runtime.block_on(try_join_all(parts))?;
-        for part in parts {
-            consume(&part);
+        for parts in parts.chunks(MAX_CONCURRENT_PARTS) {
+            let reads =
+                parts.iter().map(|(location, range)| self.read_range(*location, range.clone()));
+            for part in self.runtime.block_on(try_join_all(reads))? {
+                consume(&part);
+            }
         }
         Ok(())
     }

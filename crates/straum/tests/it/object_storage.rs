@@ -40,6 +40,24 @@ fn probe_detects_ignored_write_preconditions() {
     assert!(matches!(probe_conditional_writes(false, true), Err(ProbeError::WrongWinnerCount(32))));
 }
 
+#[test]
+fn many_small_parts_are_not_all_requested_at_once() {
+    let runtime = Runtime::new().unwrap();
+    let store = Store::new(
+        Arc::new(FaultyStore::default()),
+        Path::default(),
+        None,
+        runtime.handle().clone(),
+    );
+    let object = |number| ObjectLocation::Data { instance: 1, number };
+    runtime.block_on(store.put(object(1), [7].into()));
+    let mut parts = vec![(object(1), 0..1); 5_000];
+    parts.push((object(2), 0..1));
+    let mut consumed = 0;
+    assert!(store.read(&parts, &mut |_| consumed += 1).is_err());
+    assert!(consumed > 4_000, "{consumed} parts preceded the request for the missing object");
+}
+
 /// Builds an entry that `writer` distinguishes from others at its position.
 fn entry(position: u64, writer: &str) -> Vec<u8> {
     let instance = crc32c::crc32c(writer.as_bytes()).into();
