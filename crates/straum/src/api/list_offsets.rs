@@ -250,22 +250,34 @@ async fn search_and_scan(
             return Ok(Err(ResponseError::KafkaStorageError));
         }
     };
-    let log = Arc::clone(&partition.log);
-    let read = move |broker: &Broker| {
-        let start = broker.engine().bounds(&log)?.start_offset;
-        Some((broker.engine().read(&log, offset, 0, &mut ReadBudget::new(0, 0))?, start))
-    };
     memory.resize(0);
-    let read = call.plan_read(&memory, read, |(read, _)| {
-        read_memory_bytes(read.size_bytes().max(read.max_excess_bytes()))
-    });
-    let Some((read, start)) = read.await? else { return Ok(Ok(None)) };
-    let held = Arc::clone(&memory);
-    let Ok(payloads) = run_blocking(|| (read.fetch(), held).0).await? else {
-        return Ok(Err(ResponseError::KafkaStorageError));
+    let (turns, mut turn) = (&memory.account().growth_turns, None);
+    let (payloads, start, is_plain) = loop {
+        let log = Arc::clone(&partition.log);
+        let read = move |broker: &Broker| {
+            let start = broker.engine().bounds(&log)?.start_offset;
+            Some((broker.engine().read(&log, offset, 0, &mut ReadBudget::new(0, 0))?, start))
+        };
+        let read = call.plan_read(&memory, read, |(read, _)| {
+            read_memory_bytes(read.size_bytes().max(read.max_excess_bytes()))
+        });
+        let Some((read, start)) = read.await? else { return Ok(Ok(None)) };
+        let held = Arc::clone(&memory);
+        let Ok(payloads) = run_blocking(|| (read.fetch(), held).0).await? else {
+            return Ok(Err(ResponseError::KafkaStorageError));
+        };
+        let is_compressed = |bytes| batch::read_header(bytes).is_some_and(|it| it.compression != 0);
+        if !payloads.iter().any(|payload| is_compressed(payload.bytes)) {
+            break (payloads, start, true);
+        }
+        turn = turn.or_else(|| turns.try_lock().ok());
+        if turn.is_some() {
+            break (payloads, start, false);
+        }
+        drop(payloads);
+        memory.resize(0);
+        turn = Some(turns.lock().await);
     };
-    let is_compressed = |bytes| batch::read_header(bytes).is_some_and(|it| it.compression != 0);
-    let is_plain = !payloads.iter().any(|payload| is_compressed(payload.bytes));
     memory.resize(payloads.iter().map(|payload| payload.bytes.len()).sum());
     let held = Arc::clone(&memory);
     let scan = move |decompressor: &Decompressor| {

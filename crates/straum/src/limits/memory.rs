@@ -349,7 +349,7 @@ impl MemoryBudget {
             signals: Arc::clone(&signals),
             is_evicted: false,
         });
-        Arc::new(Account { budget: Arc::clone(self), id, signals })
+        Arc::new(Account { budget: Arc::clone(self), id, signals, growth_turns: ().into() })
     }
 
     fn lock(&self) -> MutexGuard<'_, Ledger> {
@@ -636,6 +636,9 @@ pub struct Account {
     budget: Arc<MemoryBudget>,
     id: usize,
     signals: Arc<Signals>,
+    /// Concurrent parts of a request hold this to wait for memory while they keep some. Eviction
+    /// spares a waiter's own connection, so they would otherwise wait for each other.
+    pub growth_turns: tokio::sync::Mutex<()>,
 }
 
 impl Account {

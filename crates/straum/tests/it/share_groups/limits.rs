@@ -139,6 +139,25 @@ async fn group_starts_by_duration_in_many_compressed_partitions() {
 }
 
 #[tokio::test]
+async fn lookups_of_one_request_do_not_wait_for_each_others_memory() {
+    let mut queue = Queue::create(&[small_server()], 0).await;
+    queue.admin.call(&create_partitions("t", 8), 3).await;
+    let mut rng = fastrand::Rng::with_seed(1);
+    let value: String = (0..900_000).map(|_| rng.alphanumeric()).collect();
+    let large =
+        compressed_batch(3, &[(1, None, Some(&value)), (1, None, Some(&"x".repeat(1 << 20)))]);
+    for index in 0..8 {
+        queue.admin.call(&produce_request("t", vec![(index, large.clone())]), 9).await;
+    }
+    queue.set(OFFSET_RESET, "by_duration:P36500D").await;
+    // This leaves enough to decompress one batch, but not while the others are held.
+    let memory = &queue.servers[0].limits.memory;
+    let held = memory.open_account("other".into(), 1).empty_reservation();
+    held.resize(memory.capacity_bytes() - (22 << 20));
+    assert_eq!(queue.consumer(0, "a").await.poll().await, [(0, 1, 1)]);
+}
+
+#[tokio::test]
 async fn large_assignment_is_not_kept_without_memory() {
     let mut queue = Queue::create(&[small_server()], 0).await;
     queue.admin.call(&create_partitions("t", 10_000), 3).await;
