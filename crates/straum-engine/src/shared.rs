@@ -541,8 +541,8 @@ impl Replica {
             let chunks =
                 log.chunks_in_memory().filter(|chunk| chunk.next_offset() > log.start_offset());
             let live =
-                chunks.map(|it| it.copy_to_chunk(it.seek(log.start_offset()), it.end_cursor()));
-            for (pointer, _) in live.filter_map(|chunk| packing::payload_pointers(&chunk).last()) {
+                chunks.map(|it| packing::payload_pointers_from(it, it.seek(log.start_offset())));
+            for (pointer, _) in live.filter_map(Iterator::last) {
                 let number = newest.entry(pointer.instance).or_default();
                 *number = pointer.number.max(*number);
             }

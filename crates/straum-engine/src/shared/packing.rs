@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::chunk::Chunk;
+use crate::chunk::{Chunk, ChunkCursor};
 use crate::errors::ReadError;
 use crate::objects::location::ObjectLocation;
 use crate::objects::{BlockingObjectStore, InMemorySegment, PayloadPointer, read_payloads};
@@ -261,7 +261,15 @@ fn for_each_pointer(
 /// Returns the pointer and size in bytes of each payload of `chunk` that is stored in a data
 /// object.
 pub(crate) fn payload_pointers(chunk: &Chunk) -> impl Iterator<Item = (PayloadPointer, u32)> {
-    let mut payloads = chunk.payloads(&chunk.start_cursor(), &chunk.end_cursor());
+    payload_pointers_from(chunk, chunk.start_cursor())
+}
+
+/// Like [`payload_pointers`], for the payloads from a cursor on.
+pub(super) fn payload_pointers_from(
+    chunk: &Chunk,
+    from: ChunkCursor,
+) -> impl Iterator<Item = (PayloadPointer, u32)> {
+    let mut payloads = chunk.payloads(&from, &chunk.end_cursor());
     let frames = std::iter::from_fn(move || payloads.next_with_object_size());
     frames.filter_map(|(payload, object_size)| {
         Some((PayloadPointer::decode(payload.bytes)?, object_size?))
