@@ -264,7 +264,7 @@ fn campaign_with_retries_and_lost_entries() {
 fn campaign_with_compaction() {
     let seeds: u64 = std::env::var("STRAUM_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
     // Seed 96 loses the end of a transaction, and only a rewritten segment shows that.
-    for seed in (0..seeds).chain([2, 96]) {
+    for seed in (0..seeds + 2).chain([96]).collect::<BTreeSet<_>>() {
         let (mut rng, is_bucket) = (fastrand::Rng::with_seed(seed), seed % 3 == 2);
         let (location, mut journal, mut workload) = populate(is_bucket, seed, 0);
         // Every record so far, and whether it is committed.
@@ -1165,33 +1165,16 @@ fn fenced_commit_does_not_replace_a_lost_abort() {
 #[test]
 fn fenced_commit_does_not_commit_offsets_after_an_earlier_transaction_is_lost() {
     let (location, mut journal, _) = populate(true, 12, 0);
-    let (log, other, transactional_id) = (&topic_log(1, 0), &topic_log(2, 1), "x");
-    let current = |journal: &Journal| {
-        let state = journal.engine().transaction(transactional_id).unwrap();
-        (
-            TransactionalProducer { transactional_id, producer: state.producer, transaction: 0 },
-            state.number,
-        )
-    };
-    let append = |issuer: TransactionalProducer<'_>, log, payload| {
-        let (id, epoch) = (issuer.producer.id, issuer.producer.epoch);
-        let producer = Some(ProducerSequence { id, epoch, first_sequence: 0 });
-        Command::Append(Append { producer, transaction: Some(0), ..Append::new(log, payload) })
-    };
-    let end = |issuer, is_commit, control_record| {
-        let (bumps_epoch, new_producer_id) = (true, 9);
-        let end =
-            TransactionEnd { issuer, is_commit, bumps_epoch, new_producer_id, control_record };
-        Command::EndTransaction(end)
-    };
-    let (issuer, _) = current(&journal);
-    journal.write(&[append(issuer, other, b"d\x01 LOST")]);
-    journal.write(&[end(issuer, false, b"a\x01")]);
-    let (issuer, transaction) = current(&journal);
+    let (log, other) = (&topic_log(1, 0), &topic_log(2, 1));
+    let issuer = current_issuer(&journal);
+    journal.write(&[first_append(issuer, other, b"d\x01 LOST")]);
+    journal.write(&[end_transaction(issuer, false)]);
+    let issuer = current_issuer(&journal);
+    let transaction = journal.engine().transaction("x").unwrap().number;
     let stage = Command::StageOffset { issuer, group: "g", log, offset: 1, metadata: b"" };
-    journal.write(&[append(issuer, log, b"d\x01 timed out"), stage]);
-    journal.write(&[end(TransactionalProducer { transaction, ..issuer }, false, b"a\x01")]);
-    assert_eq!(journal.write(&[end(issuer, true, b"c\x01")]), [Outcome::NotInTransaction]);
+    journal.write(&[first_append(issuer, log, b"d\x01 timed out"), stage]);
+    journal.write(&[end_transaction(TransactionalProducer { transaction, ..issuer }, false)]);
+    assert_eq!(journal.write(&[end_transaction(issuer, true)]), [Outcome::NotInTransaction]);
     journal.shut_down();
     let corrupt = destroy(&location, "entry/", b"LOST");
 
