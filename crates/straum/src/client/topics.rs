@@ -276,32 +276,28 @@ impl Client {
         &self,
         before: &BTreeMap<TopicPartition, i64>,
     ) -> Results<TopicPartition, i64> {
-        self.route(
-            before.keys().cloned().collect::<Vec<TopicPartition>>(),
-            |leader, partitions| async move {
-                let entries = partitions.iter().map(|it| {
-                    let entry =
-                        DeleteRecordsPartition::default().with_partition_index(it.partition);
-                    (it, entry.with_offset(before[it]))
-                });
-                let topics = by_topic(entries).map(|(name, entries)| {
-                    DeleteRecordsTopic::default().with_name(name).with_partitions(entries)
-                });
-                let request = DeleteRecordsRequest::default()
-                    .with_topics(topics.collect())
-                    .with_timeout_ms(self.broker_timeout_ms());
-                let mut results = Results::new();
-                for topic in self.send_to(&leader, &request).await?.topics {
-                    for result in topic.partitions {
-                        let partition = TopicPartition::new(&topic.name, result.partition_index);
-                        let checked =
-                            check(result.error_code, None, || Subject::topic(&topic.name));
-                        results.insert(partition, checked.map(|()| result.low_watermark));
-                    }
+        let partitions: Vec<TopicPartition> = before.keys().cloned().collect();
+        self.route(partitions, |leader, partitions| async move {
+            let entries = partitions.iter().map(|it| {
+                let entry = DeleteRecordsPartition::default().with_partition_index(it.partition);
+                (it, entry.with_offset(before[it]))
+            });
+            let topics = by_topic(entries).map(|(name, entries)| {
+                DeleteRecordsTopic::default().with_name(name).with_partitions(entries)
+            });
+            let request = DeleteRecordsRequest::default()
+                .with_topics(topics.collect())
+                .with_timeout_ms(self.broker_timeout_ms());
+            let mut results = Results::new();
+            for topic in self.send_to(&leader, &request).await?.topics {
+                for result in topic.partitions {
+                    let partition = TopicPartition::new(&topic.name, result.partition_index);
+                    let checked = check(result.error_code, None, || Subject::topic(&topic.name));
+                    results.insert(partition, checked.map(|()| result.low_watermark));
                 }
-                Ok(results)
-            },
-        )
+            }
+            Ok(results)
+        })
         .await
     }
 }

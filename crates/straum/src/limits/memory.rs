@@ -373,7 +373,7 @@ impl Ledger {
     }
 
     /// Returns the memory that is not reserved, but that a connection cannot have because the heap
-    /// has no room for it. It is attributed to the requests of the other connections.
+    /// is near its limit. It is attributed to the requests of the other connections.
     fn unreserved_bytes(&self, connection: usize) -> usize {
         let room_bytes = self.max_heap_bytes.saturating_sub((self.heap_bytes)());
         let others_bytes = self.used_bytes - self.idle_bytes - self.connections[connection].bytes;
