@@ -17,6 +17,7 @@ pub mod requests;
 pub mod ring;
 pub mod transactional_read;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::DirBuilder;
 use std::io;
@@ -26,7 +27,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
@@ -54,9 +54,6 @@ const BLOCKS_PER_PREFETCH: u64 = 8;
 
 /// The maximum number of concurrent requests for object sizes.
 const MAX_CONCURRENT_HEADS: usize = 32;
-
-/// The number of parts that one read awaits at once. Each takes a few KiB, however small it is.
-const MAX_CONCURRENT_PARTS: usize = 512;
 
 /// The reason why a storage URL cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -372,12 +369,23 @@ impl BlockingObjectStore for Store {
         parts: &[(ObjectLocation, Range<u64>)],
         consume: &mut dyn FnMut(&[u8]),
     ) -> io::Result<()> {
-        for parts in parts.chunks(MAX_CONCURRENT_PARTS) {
-            let reads =
-                parts.iter().map(|(location, range)| self.read_range(*location, range.clone()));
-            for part in self.runtime.block_on(try_join_all(reads))? {
-                consume(&part);
+        // The parts that start in one block are read together, before it can be evicted.
+        let mut results = vec![Bytes::new(); parts.len()];
+        let mut blocks = BTreeMap::<_, Vec<_>>::new();
+        for ((location, range), result) in parts.iter().zip(&mut results) {
+            let block = (*location, range.start / cache::BLOCK_BYTES);
+            blocks.entry(block).or_default().push((range, result));
+        }
+        let reads = stream::iter(blocks).map(|((location, _), parts)| async move {
+            // The last part may extend into the next block, and then requests both at once.
+            for (range, result) in parts.into_iter().rev() {
+                *result = self.read_range(location, range.clone()).await?;
             }
+            io::Result::Ok(())
+        });
+        self.runtime.block_on(reads.buffer_unordered(cache::MAX_REQUESTS).try_collect::<()>())?;
+        for part in results {
+            consume(&part);
         }
         Ok(())
     }

@@ -26,7 +26,7 @@ pub(super) const DATABASE_CACHE_BYTES: u64 = 32 << 20;
 const HOT_FRACTION: f64 = 0.5;
 
 /// The maximum number of concurrent object storage requests.
-const MAX_REQUESTS: usize = 64;
+pub(super) const MAX_REQUESTS: usize = 64;
 
 /// Ranges smaller than this, in bytes, are copied, because a slice would keep the whole block in
 /// memory.
@@ -126,7 +126,9 @@ impl BlockCache {
         }
         let _permit = self.requests.acquire().await.ok(); // The semaphore is never closed.
         let start = block.1 * BLOCK_BYTES;
-        let bytes = store.get_range(path, start..start + BLOCK_BYTES).await?;
+        // A copy, since a small body is a slice of the connection's much larger read buffer.
+        let bytes =
+            Bytes::copy_from_slice(&store.get_range(path, start..start + BLOCK_BYTES).await?);
         if let Some(disk) = &self.disk {
             disk.insert(block, bytes.clone());
         }

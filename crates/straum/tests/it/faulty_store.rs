@@ -33,6 +33,7 @@ pub(crate) struct FaultyStore {
     /// Whether gets hang until this is cleared. Each holds a clone of `hanging_gets` meanwhile.
     pub(crate) hangs_on_get: AtomicBool,
     pub(crate) hanging_gets: Arc<()>,
+    pub(crate) gets: AtomicU64,
     pub(crate) largest_get_bytes: AtomicU64,
     /// Whether every put succeeds without storing anything.
     pub(crate) loses_puts: AtomicBool,
@@ -101,6 +102,7 @@ impl ObjectStore for FaultyStore {
             sleep(Duration::from_millis(100)).await;
         }
         let mut object = self.inner.get_opts(path, options).await?;
+        self.gets.fetch_add(1, Ordering::Relaxed);
         self.largest_get_bytes.fetch_max(object.range.end - object.range.start, Ordering::Relaxed);
         object.meta.last_modified -= self.clock_lag;
         Ok(object)

@@ -4,9 +4,12 @@
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::faulty_store::FaultyStore;
+use bytes::Bytes;
+use object_store::ObjectStoreExt;
 use object_store::path::Path;
 use straum::metrics::Metrics;
 use straum::storage::Store;
@@ -40,22 +43,43 @@ fn probe_detects_ignored_write_preconditions() {
     assert!(matches!(probe_conditional_writes(false, true), Err(ProbeError::WrongWinnerCount(32))));
 }
 
+fn data_object(number: u64) -> ObjectLocation {
+    ObjectLocation::Data { instance: 1, number }
+}
+
+/// Returns a store with a cache of 1 MiB, and its bucket, to which another broker has written.
+fn store_with_objects(runtime: &Runtime, objects: &[Bytes]) -> (Store, Arc<FaultyStore>) {
+    let bucket = Arc::new(FaultyStore::default());
+    for (number, object) in (0..).zip(objects) {
+        let key = data_object(number).object_key().into();
+        runtime.block_on(bucket.put(&key, object.clone().into())).unwrap();
+    }
+    let store = Store::new(bucket.clone(), Path::default(), None, runtime.handle().clone());
+    store.limit_cache(1 << 20);
+    (store, bucket)
+}
+
 #[test]
-fn many_small_parts_are_not_all_requested_at_once() {
+fn interleaved_parts_of_objects_that_exceed_the_cache_are_downloaded_once() {
     let runtime = Runtime::new().unwrap();
-    let store = Store::new(
-        Arc::new(FaultyStore::default()),
-        Path::default(),
-        None,
-        runtime.handle().clone(),
-    );
-    let object = |number| ObjectLocation::Data { instance: 1, number };
-    runtime.block_on(store.put(object(1), [7].into()));
-    let mut parts = vec![(object(1), 0..1); 5_000];
-    parts.push((object(2), 0..1));
-    let mut consumed = 0;
-    assert!(store.read(&parts, &mut |_| consumed += 1).is_err());
-    assert!(consumed > 4_000, "{consumed} parts preceded the request for the missing object");
+    let objects: Vec<_> = (0..20).map(|byte| vec![byte; 200_000].into()).collect();
+    let (store, bucket) = store_with_objects(&runtime, &objects);
+    let parts: Vec<_> = (0..2_000).map(|pos| (data_object(pos % 20), pos..pos + 1)).collect();
+    let mut bytes = Vec::new();
+
+    store.read(&parts, &mut |part| bytes.extend_from_slice(part)).unwrap();
+
+    assert!(bytes.into_iter().eq((0..20).cycle().take(2_000)));
+    assert_eq!(bucket.gets.load(Ordering::Relaxed), 20);
+}
+
+#[test]
+fn cache_does_not_keep_the_buffer_in_which_an_object_arrived() {
+    let (runtime, buffer) = (Runtime::new().unwrap(), Bytes::from(vec![0; 400_000]));
+    let (store, _) = store_with_objects(&runtime, &[buffer.slice(..20)]);
+    store.read(&[(data_object(0), 0..20)], &mut |_| ()).unwrap();
+    runtime.block_on(store.delete(vec![data_object(0)]));
+    assert!(buffer.is_unique());
 }
 
 /// Builds an entry that `writer` distinguishes from others at its position.
@@ -222,22 +246,21 @@ fn invalid_store_url_error_lists_supported_schemes() {
 #[test]
 fn disk_cache_serves_repeated_reads_without_requests() {
     const OBJECTS: u64 = 20;
-    let location = |number| ObjectLocation::Data { instance: 1, number };
     let (dir, runtime, metrics) =
         (TempDir::new().unwrap(), Runtime::new().unwrap(), Metrics::default());
     let mut store = Store::open("memory:///", runtime.handle().clone(), metrics.clone()).unwrap();
     store.enable_disk_cache(dir.path(), 1 << 30).unwrap();
     for number in 0..OBJECTS {
         let object = vec![u8::try_from(number).unwrap(); 5 << 20].into();
-        assert_eq!(runtime.block_on(store.put(location(number), object)), PutResponse::Created);
+        assert_eq!(runtime.block_on(store.put(data_object(number), object)), PutResponse::Created);
     }
-    assert_eq!(store.sizes(&[location(0), location(1)]).unwrap(), [5 << 20; 2]);
+    assert_eq!(store.sizes(&[data_object(0), data_object(1)]).unwrap(), [5 << 20; 2]);
     let read_all = || {
         for number in 0..OBJECTS {
             let mut is_correct = false;
             let byte = u8::try_from(number).unwrap();
             let mut verify = |part: &[u8]| is_correct = part == vec![byte; (5 << 20) - 1];
-            store.read(&[(location(number), 1..5 << 20)], &mut verify).unwrap();
+            store.read(&[(data_object(number), 1..5 << 20)], &mut verify).unwrap();
             assert!(is_correct);
         }
     };
