@@ -372,11 +372,15 @@ impl Contents {
             assert_eq!(original.payloads.get(key), Some(payload), "{key:?}");
         }
         let mut visible = self.committed.iter().filter(|key| is_retained(key));
-        assert_eq!(
-            visible.find(|key| !original.committed.contains(*key)),
-            None,
-            "is not committed"
-        );
+        assert_eq!(visible.find(|key| !original.is_committed(key)), None, "is not committed");
+    }
+
+    /// Returns whether a record is committed, even if another producer's open transaction hides it.
+    pub(super) fn is_committed(&self, key: &Key) -> bool {
+        let [b'd', producer, ..] = self.payloads[key][..] else { return true };
+        let later = self.payloads.range(key.clone()..(key.0.clone(), u64::MAX));
+        let mut roles = later.filter(|(_, it)| it[1] == producer).map(|(_, it)| it[0]);
+        self.committed.contains(key) || roles.find(|role| b"ac".contains(role)) == Some(b'c')
     }
 }
 
