@@ -319,7 +319,8 @@ impl<'a> CopyRun<'a> {
         origin.copied_end = parts.last().map_or(0, |tail| tail.positions.start);
         let mut write_state = |output: &mut Output<'_>, state: &mut State| {
             origin.own_end = output.end.position + 1;
-            output.write_state(state, Some((ORIGIN_REGISTER, &origin.encode())))
+            output.write_state(state, Some((ORIGIN_REGISTER, &origin.encode())))?;
+            output.commit()
         };
         // In a directory, a merged segment hides its sources from the previous copy, so a snapshot
         // must come first. In a bucket, a snapshot must not list segments that are about to be

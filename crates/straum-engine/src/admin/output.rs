@@ -20,7 +20,7 @@ use crate::disk::wal_format::{ENTRY_HEADER_BYTES, WalSegmentHeader, write_entry_
 use crate::errors::ReadError;
 use crate::files::FileSystem;
 use crate::files::header::SEGMENT_HEADER_BYTES;
-use crate::files::names::{TEMP_SUFFIX, sorted_segment_name, wal_segment_name};
+use crate::files::names::{TEMP_SUFFIX, UNDO_FILE, sorted_segment_name, wal_segment_name};
 use crate::identity::JournalId;
 use crate::offset::{Offset, Position};
 use crate::predecessor::{JournalEnd, Predecessor};
@@ -186,6 +186,16 @@ impl<'a> Output<'a> {
             renamed.and_then(|()| files.sync_dir()).map_err(io_error(&name))?;
         }
         Ok(())
+    }
+
+    /// Like [`commit`](Self::commit), but none of the files counts until all are in place.
+    pub(super) fn commit_atomically(&mut self) -> Result<()> {
+        let Storage::Directory(files) = self.storage else { return Ok(()) };
+        let mut names = Some(self.uncommitted.join("\n").into_bytes());
+        write_unfinished(files, UNDO_FILE, &mut || Ok(names.take()))?;
+        self.uncommitted.insert(0, UNDO_FILE.into());
+        self.commit()?;
+        files.remove(UNDO_FILE).and_then(|()| files.sync_dir()).map_err(io_error(UNDO_FILE))
     }
 
     /// Returns a writer for a segment that supersedes all others with its first position.
@@ -367,6 +377,6 @@ impl<'a> Output<'a> {
         let writer = self.next_writer(self.sorted_end().position, state.time_ms);
         let sorted = self.store(writer, |writer| Ok(contents.write_next(state, writer)))?;
         self.segments.push(ListedSegment { sorted, data_objects: Vec::new(), is_packed: true });
-        self.commit()
+        Ok(())
     }
 }

@@ -54,6 +54,7 @@ impl Assessment {
         output.write_state(&mut self.view.state, None)?;
         output.break_chain();
         output.write_state(&mut self.view.state, None)?;
+        output.commit_atomically()?;
         let directory = format!("quarantine/{}", output.end.position);
         self.quarantine(&output.segments, &directory)?;
         Ok(directory)

@@ -1,5 +1,6 @@
 //! The two kinds of storage, behind one set of operations.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 use std::path::Path;
@@ -7,7 +8,7 @@ use std::sync::Arc;
 
 use super::{AdminError, Damage, Result, io_error};
 use crate::errors::ReadError;
-use crate::files::names::{FileKind, TEMP_SUFFIX, sorted_segment_name};
+use crate::files::names::{FileKind, TEMP_SUFFIX, UNDO_FILE, sorted_segment_name};
 use crate::files::open_error::OpenError;
 use crate::files::real::{RealFileSystem, is_media_error};
 use crate::files::{Directory, File, FileSystem, ReadFile};
@@ -76,6 +77,8 @@ pub(super) struct Listing {
     pub(super) wal_segments: Vec<Position>,
     /// The files that an interrupted process left under a temporary name.
     pub(super) unfinished: Vec<String>,
+    /// Whether the output of an interrupted repair is omitted.
+    pub(super) has_undo_file: bool,
 }
 
 pub(super) fn segment_location((first_position, generation): SegmentId) -> ObjectLocation {
@@ -91,12 +94,21 @@ impl Storage {
         Ok(Self::Directory(Arc::new(RealFileSystem::open_read_only(dir)?)))
     }
 
-    /// Locks a data directory for writing, and creates it if necessary.
+    /// Locks a data directory for writing, and creates it if necessary. Rolls back an interrupted
+    /// repair.
     ///
     /// # Errors
     /// Returns [`io::ErrorKind::WouldBlock`] if a broker is using it, or a file system error.
     pub fn lock_directory(dir: &Path) -> io::Result<Self> {
-        Ok(Self::Directory(Arc::new(RealFileSystem::open(dir)?)))
+        let files = RealFileSystem::open(dir)?;
+        if let Some(uncommitted) = read_undo_file(&files)? {
+            for name in files.list_files()?.iter().filter(|name| uncommitted.contains(*name)) {
+                files.move_into(name, "quarantine/interrupted")?;
+            }
+            files.remove(UNDO_FILE)?;
+            files.sync_dir()?;
+        }
+        Ok(Self::Directory(Arc::new(files)))
     }
 
     pub(super) fn list(&self) -> Result<Listing> {
@@ -115,8 +127,13 @@ impl Storage {
         let mut listing = Listing::default();
         match self {
             Self::Directory(files) => {
-                for file in files.list_files().map_err(OpenError::from_dir_io_error)? {
+                let mut names = files.list_files().map_err(OpenError::from_dir_io_error)?;
+                if let Some(uncommitted) = read_undo_file(files).map_err(io_error(UNDO_FILE))? {
+                    names.retain(|name| !uncommitted.contains(name));
+                }
+                for file in names {
                     match FileKind::from_name(&file) {
+                        FileKind::Undo => listing.has_undo_file = true,
                         FileKind::Wal(position) => listing.wal_segments.push(position),
                         FileKind::Sorted(first, generation) => {
                             listing.segments.push(((first, generation), None));
@@ -171,6 +188,17 @@ impl Storage {
             _ => Damage::new(file, problem),
         })
     }
+}
+
+/// Returns the names in the [`UNDO_FILE`], if it exists.
+fn read_undo_file(files: &RealFileSystem) -> io::Result<Option<BTreeSet<String>>> {
+    let file = match files.open(UNDO_FILE) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        opened => opened?,
+    };
+    let mut bytes = vec![0; usize::try_from(file.size_bytes()?).map_err(io::Error::other)?];
+    file.read_at(0, &mut bytes)?;
+    Ok(Some(String::from_utf8_lossy(&bytes).lines().map(str::to_owned).collect()))
 }
 
 /// Durably writes a file under its temporary name, from the parts that `next_part` yields.

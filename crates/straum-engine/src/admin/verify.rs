@@ -236,10 +236,16 @@ impl Assessment {
         if lost_entries.is_empty() && !has_unknown_losses && !is_interrupted {
             return;
         }
+        // What an interrupted repair has put in place of a segment does not show why it was needed.
+        let has_uncommitted_segment = matches!(self.view.storage, Storage::Bucket(_))
+            && self.view.parts.iter().any(|part| {
+                let is_listed = part.data_objects.is_some();
+                !is_listed && part.segment().is_some_and(|sorted| sorted.trailer.is_incomplete)
+            });
         let (state, mut truncations) = (&mut self.view.state, Vec::new());
         for (name, log) in state.logs.iter() {
             let index = state.logs.get(&format!("{name}{ABORTED_INDEX_SUFFIX}"));
-            if index.is_some_and(|index| index.start_offset() > 0) {
+            if has_uncommitted_segment || index.is_some_and(|index| index.start_offset() > 0) {
                 self.findings.undecided_logs.insert(log.id);
             }
             let prefix = state.compacted_prefix(log.id);

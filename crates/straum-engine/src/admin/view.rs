@@ -11,7 +11,7 @@ use super::storage::{Listing, SegmentId, Storage, StoredEntry, segment_location}
 use super::{AdminError, Damage, RecordFormat, Result, io_error};
 use crate::command::COMPACTED_PREFIX;
 use crate::disk::recovery::{open_segment, read_header};
-use crate::files::names::{sorted_segment_name, wal_segment_name};
+use crate::files::names::{UNDO_FILE, sorted_segment_name, wal_segment_name};
 use crate::files::open_error::OpenError;
 use crate::files::{Directory, File, ReadFile};
 use crate::identity::JournalId;
@@ -299,7 +299,11 @@ impl<'a> Catalog<'a> {
             Some(id) => *id,
             None => salvage_journal_id(storage, listing).ok_or(OpenError::NoJournal)?,
         };
-        Ok(Self::with_id(storage, listing, journal_id))
+        let mut catalog = Self::with_id(storage, listing, journal_id);
+        if listing.has_undo_file {
+            catalog.damage.push(Damage::new(UNDO_FILE, "was left by an interrupted repair"));
+        }
+        Ok(catalog)
     }
 
     fn with_id(storage: &'a Storage, listing: &'a Listing, journal_id: JournalId) -> Self {
@@ -580,6 +584,8 @@ impl<'a> Catalog<'a> {
                 snapshot.filter(|sorted| is_bucket && sorted.header.first_position == position)
             {
                 part = Part::from_segment(snapshot);
+            } else if is_bucket && let Some(original) = self.repaired_original(from..to)? {
+                part = Part::from_segment(original);
             } else if from == to {
                 let name = self.storage.segment_name((position, 0));
                 self.damage.push(Damage::new(name, "is missing"));
@@ -601,6 +607,24 @@ impl<'a> Catalog<'a> {
         }
         self.drop_forked(&mut parts);
         Ok(parts)
+    }
+
+    /// Returns the generation among these `ids` that an interrupted repair has rewritten. The
+    /// rewrite lacks the rows of empty logs, and has start offsets from the end of the journal.
+    fn repaired_original(&mut self, mut indexes: Range<usize>) -> Result<Option<SortedSegment>> {
+        let newest = indexes.next_back().map(|index| self.get(self.ids[index])).transpose()?;
+        let Some(rewrite) = newest.flatten().filter(|sorted| sorted.trailer.is_incomplete) else {
+            return Ok(None);
+        };
+        for index in indexes.rev() {
+            if let Some(sorted) = self.get(self.ids[index])?
+                && !sorted.trailer.is_incomplete
+                && sorted.trailer.end_position == rewrite.trailer.end_position
+            {
+                return Ok(Some(sorted));
+            }
+        }
+        Ok(None)
     }
 
     /// Returns whether a segment's retained WAL segment, if any, has the right header and size.

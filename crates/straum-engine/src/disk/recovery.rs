@@ -121,6 +121,7 @@ impl DirectoryListing {
                     listing.sorted.push((position, generation));
                 }
                 FileKind::Unfinished => listing.unfinished.push(file),
+                FileKind::Undo => return Err(OpenError::Incomplete),
                 FileKind::Legacy => return Err(OpenError::UnsupportedVersion { file, version: 1 }),
                 FileKind::Foreign => {}
             }

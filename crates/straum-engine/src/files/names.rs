@@ -11,6 +11,9 @@ pub(crate) const TEMP_SUFFIX: &str = ".new";
 /// The file that holds disk space in reserve. It has no contents, and recovery ignores it.
 pub(crate) const RESERVE_FILE: &str = "straum.reserve";
 
+/// The file that lists the output of a repair, one name per line, until the repair is committed.
+pub(crate) const UNDO_FILE: &str = "straum.undo";
+
 /// The file suffixes of format version 1.
 const LEGACY_SUFFIXES: [&str; 2] = [".segment", ".sealed"];
 
@@ -30,6 +33,8 @@ pub(crate) enum FileKind {
     Sorted(Position, u32),
     /// A file whose creation was interrupted.
     Unfinished,
+    /// The [`UNDO_FILE`].
+    Undo,
     /// A file of format version 1.
     Legacy,
     Foreign,
@@ -39,9 +44,12 @@ impl FileKind {
     pub(crate) fn from_name(file: &str) -> Self {
         if let Some(finished) = file.strip_suffix(TEMP_SUFFIX) {
             return match Self::from_name(finished) {
-                Self::Wal(_) | Self::Sorted(..) => Self::Unfinished,
+                Self::Wal(_) | Self::Sorted(..) | Self::Undo => Self::Unfinished,
                 other => other,
             };
+        }
+        if file == UNDO_FILE {
+            return Self::Undo;
         }
         let is_legacy = LEGACY_SUFFIXES.iter().any(|suffix| {
             file.strip_suffix(suffix).is_some_and(|digits| digits.parse::<Position>().is_ok())

@@ -25,9 +25,30 @@ fn verify(location: &Location) -> Report {
     admin::verify(&location.storage(), &format(), &|_, _| ()).unwrap().report()
 }
 
+fn try_repair(location: &Location) -> Result<String, AdminError> {
+    admin::verify(&location.storage(), &format(), &|_, _| ())?.repair(&|_, _| ())
+}
+
 fn repair(location: &Location) {
-    let assessment = admin::verify(&location.storage(), &format(), &|_, _| ()).unwrap();
-    assessment.repair(&|_, _| ()).unwrap();
+    try_repair(location).unwrap();
+}
+
+/// Repairs a storage. In a bucket, the first run is often interrupted, and `report` then also gets
+/// the losses that the second one reports.
+fn repair_unreliably(location: &Location, report: &mut Report) {
+    if !location.is_bucket() {
+        return repair(location);
+    }
+    let writes = i64::from(format!("{report:?}").bytes().fold(0, u8::wrapping_add) % 10);
+    location.fail_after_writes(writes);
+    let result = try_repair(location);
+    location.fail_after_writes(i64::MAX);
+    if result.is_err() {
+        let second = verify(location);
+        println!("interrupted after {writes} writes: {second:?}");
+        report.losses.extend(second.losses);
+        repair(location);
+    }
 }
 
 fn copy(from: &Location, to: &Location) -> Result<u64, AdminError> {
@@ -88,7 +109,7 @@ fn check_corrupt(
     is_last_file: bool,
     may_stay_open: bool,
 ) -> Verdict {
-    let (before, report) = (location.files(), verify(location));
+    let (before, mut report) = (location.files(), verify(location));
     assert!(location.files() == before, "verifying has modified the storage");
     let trial = Location::new(location.is_bucket(), &before);
     let served = trial.start(false).map(|journal| journal.contents());
@@ -108,7 +129,7 @@ fn check_corrupt(
         );
     }
 
-    repair(location);
+    repair_unreliably(location, &mut report);
     let after: BTreeSet<_> = location.files().into_values().collect();
     assert!(before.values().all(|bytes| after.contains(bytes)), "the repair has deleted a file");
     assert_eq!(verify(location).damage, [], "after the repair of {report:?}");
@@ -273,7 +294,7 @@ fn campaign_with_compaction() {
             workload.run(&mut journal, rng.usize(..5));
             let (contents, log) = (journal.contents(), &workload.random_log());
             history.extend(contents.records().map(|(key, payload)| {
-                (key.clone(), (payload.clone(), contents.committed.contains(key)))
+                (key.clone(), (payload.clone(), contents.is_committed(key)))
             }));
             if rng.u8(..3) == 0 {
                 let before = rng.u64(..=contents.ends.get(log).copied().unwrap_or(0));
@@ -314,7 +335,7 @@ fn check_compacted(
     history: &BTreeMap<Key, (Vec<u8>, bool)>,
     is_last_file: bool,
 ) {
-    let report = match admin::verify(&location.storage(), &format(), &|_, _| ()) {
+    let mut report = match admin::verify(&location.storage(), &format(), &|_, _| ()) {
         Err(AdminError::Storage(OpenError::NoJournal)) => return, // Its only file is gone.
         assessment => assessment.unwrap().report(),
     };
@@ -330,7 +351,7 @@ fn check_compacted(
     if report.damage.is_empty() {
         return;
     }
-    repair(location);
+    repair_unreliably(location, &mut report);
     assert_eq!(verify(location).damage, [], "after the repair of {report:?}");
     let journal = location.start(false).unwrap();
     let repaired = journal.contents();
@@ -763,17 +784,39 @@ fn interrupted_repair_can_be_run_again() {
     files.remove(
         &files.keys().filter(|name| name.starts_with("entry/")).nth_back(2).unwrap().clone(),
     );
-    let uninterrupted = Location::new(true, &files);
+    check_interrupted_repairs(&files);
+}
+
+/// A segment that a repair rewrites has no row for a log without payloads.
+#[test]
+fn interrupted_repair_keeps_the_end_of_an_empty_log() {
+    let (location, mut journal, _) = populate(true, 12, 0);
+    let (log, filler) = (&topic_log(1, 0), &topic_log(2, 0));
+    journal.append(log, b"p0 LOST");
+    journal.write(&[Command::Truncate { log, before: 1 }]);
+    while !location.files().keys().any(|name| name.starts_with("segment/")) {
+        journal.append(filler, b"p0");
+    }
+    let segment = location.files().into_keys().find(|name| name.starts_with("segment/")).unwrap();
+    let mut files =
+        corrupt_at(&destroy(&location, "entry/", b"LOST"), &segment, b"topic/t1").files();
+    // The entry that lists the segment.
+    files.remove(&files.keys().rfind(|name| name.starts_with("entry/")).unwrap().clone());
+    let before = location.files();
+    journal.append(filler, b"p0");
+    files.extend(location.files().into_iter().filter(|(name, _)| !before.contains_key(name)));
+    check_interrupted_repairs(&files);
+}
+
+/// Checks that the repair of a bucket has the same result wherever its first run is interrupted.
+fn check_interrupted_repairs(files: &Files) {
+    let uninterrupted = Location::new(true, files);
     repair(&uninterrupted);
     let expected = uninterrupted.start(false).unwrap().contents();
     for writes in 0.. {
-        let location = Location::new(true, &files);
+        let location = Location::new(true, files);
         location.fail_after_writes(writes);
-        if admin::verify(&location.storage(), &format(), &|_, _| ())
-            .unwrap()
-            .repair(&|_, _| ())
-            .is_ok()
-        {
+        if try_repair(&location).is_ok() {
             break;
         }
         let location = Location::new(true, &location.files());
@@ -782,32 +825,33 @@ fn interrupted_repair_can_be_run_again() {
     }
 }
 
-/// A repair of a directory renames two WAL segments into place, and then one segment after another.
 #[test]
-fn interrupted_repair_of_a_directory_keeps_the_entries_after_a_corrupt_segment() {
-    let (location, mut journal, _) = populate(false, 6, 0);
-    let log = &topic_log(1, 0);
-    let last = (0..200).map(|_| journal.append(log, b"p0 plain")).max().unwrap();
+fn repair_of_a_directory_is_atomic() {
+    let (location, mut journal, _) = populate(false, 6, 30);
+    let newest = sort_active_segment(&location, &mut journal, &topic_log(2, 0));
+    compact(&mut journal, &topic_log(1, 0));
     journal.shut_down();
-    drop(journal);
-    drop(location.start(false).unwrap());
-    let intact = location.files();
-    let newest = intact.keys().rfind(|name| name.contains(".sorted")).unwrap();
-    for pos in (100..intact[newest].len()).rev().step_by(intact[newest].len() / 12) {
-        let mut before = intact.clone();
-        before.get_mut(newest).unwrap()[pos] ^= 1;
-        let uninterrupted = Location::new(false, &before);
-        repair(&uninterrupted);
-        let mut written = uninterrupted.files();
-        written.retain(|name, _| !before.contains_key(name) && !name.starts_with("quarantine"));
-        let of_kind = |kind| written.iter().filter(move |(name, _)| name.contains(kind));
-        for (name, bytes) in of_kind(".wal").take(2).chain(of_kind(".sorted").take(2)) {
-            before.insert(name.clone(), bytes.clone());
-            let interrupted = Location::new(false, &before);
-            repair(&interrupted);
-            let payloads = interrupted.start(false).unwrap().contents().payloads;
-            assert!(payloads.contains_key(&(log.clone(), last)), "byte {pos}, after {name}");
-        }
+    let uninterrupted = corrupt_at(&location, &newest, b"topic/t1");
+    let (before, report) = (uninterrupted.files(), verify(&uninterrupted));
+    repair(&uninterrupted);
+    let after = uninterrupted.files();
+    for name in after.keys().filter(|it| !before.contains_key(*it) && !it.contains('/')) {
+        let location = Location::new(false, &before);
+        let obstacle = location.dir().join(name);
+        std::fs::create_dir(&obstacle).unwrap();
+        try_repair(&location).unwrap_err();
+        std::fs::remove_dir(&obstacle).unwrap();
+        assert_eq!(location.start(false).err(), Some(OpenError::Incomplete.to_string()));
+        let read_only = admin::Storage::read_directory(&location.dir()).unwrap();
+        let mut again = admin::verify(&read_only, &format(), &|_, _| ()).unwrap().report();
+        assert_eq!(again.damage.remove(0).file, "straum.undo");
+        assert_eq!(again, report);
+
+        repair(&location);
+
+        let mut files = location.files();
+        files.retain(|name, _| !name.starts_with("quarantine/interrupted"));
+        assert!(files == after, "before {name}");
     }
 }
 
@@ -1599,13 +1643,13 @@ fn sort_active_segment(location: &Location, journal: &mut Journal, log: &str) ->
     }
 }
 
-/// Returns a copy of a directory in which a file is corrupt at the first occurrence of `marker`.
+/// Returns a copy of a storage in which a file is corrupt at the first occurrence of `marker`.
 fn corrupt_at(location: &Location, name: &str, marker: &[u8]) -> Location {
     let mut files = location.files();
     let bytes = files.get_mut(name).unwrap();
     let pos = bytes.windows(marker.len()).position(|window| window == marker).unwrap();
     bytes[pos] ^= 1;
-    Location::new(false, &files)
+    Location::new(location.is_bucket(), &files)
 }
 
 /// Returns the producer with the transactional id `x`.
@@ -1687,29 +1731,6 @@ fn deletion_that_a_segment_reflects_is_not_taken_for_a_torn_write() {
     repair(&corrupt);
 
     assert!(corrupt.start(false).unwrap().contents() == journal.contents());
-}
-
-/// The segments that a repair rewrites have the start offsets from the end of the journal.
-#[test]
-fn compacted_records_survive_an_interrupted_repair() {
-    let (location, mut journal, _) = populate(false, 12, 0);
-    let (log, filler) = (&topic_log(1, 0), &topic_log(2, 0));
-    journal.append(log, b"p0 superseded");
-    sort_active_segment(&location, &mut journal, filler);
-    journal.append(filler, b"p0 LOST");
-    let [older, newest] = [(); 2].map(|()| sort_active_segment(&location, &mut journal, filler));
-    compact(&mut journal, log);
-    journal.shut_down();
-    let corrupt = corrupt_at(&corrupt_at(&location, &older, b"LOST"), &newest, b"STRAUM");
-    let mut files = corrupt.files();
-    repair(&corrupt);
-    files.extend(corrupt.files().into_iter().filter(|(name, _)| name.starts_with(&older[..20])));
-    let interrupted = Location::new(false, &files);
-
-    repair(&interrupted);
-
-    let payloads = interrupted.start(false).unwrap().contents().payloads;
-    assert_eq!(payloads[&(log.clone(), 0)], b"p0 compacted");
 }
 
 #[test]
