@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
@@ -201,8 +202,11 @@ impl FileSystem for RealFileSystem {
     fn remove(&self, name: &str) -> io::Result<()> {
         let handle = self.open_file(name, OFlags::empty());
         unlinkat(&self.dir, name, AtFlags::empty())?;
-        let free = || handle.and_then(|file| truncate_incrementally(&file)).ok();
+        // The thread must not exit while it is being detached (glibc bug 19951).
+        let (sender, receiver) = mpsc::channel();
+        let free = move || truncate_incrementally(&receiver.recv().ok()??).ok();
         thread::Builder::new().name("remove".into()).spawn(free).ok();
+        sender.send(handle.ok()).ok();
         Ok(())
     }
 
