@@ -30,7 +30,7 @@ use crate::cluster::journal::SharedJournal;
 use crate::console::http::{self, ConsoleOptions};
 use crate::console::listeners::ListenerInfo;
 use crate::limits::memory::{
-    CONNECTION_BYTES, MemoryBudget, READ_THREAD_BYTES, TLS_CONNECTION_BYTES,
+    CONNECTION_BYTES, HEAP_CHECK_INTERVAL, MemoryBudget, READ_THREAD_BYTES, TLS_CONNECTION_BYTES,
 };
 use crate::limits::shares::MemoryShares;
 use crate::metadata::acls::AclOptions;
@@ -137,6 +137,14 @@ fn start_and_serve(settings: &Settings, heap_bytes: fn() -> usize) -> Result<(),
     let max_heap_bytes =
         if settings.uses_memory_store() { usize::MAX } else { memory.heap_bytes() };
     server.limits.memory.limit_heap(heap_bytes, max_heap_bytes);
+    let budget = Arc::clone(&server.limits.memory);
+    // The requests that fill the heap could keep a task from running.
+    thread::Builder::new().name("shed-load".into()).spawn(move || {
+        loop {
+            thread::sleep(HEAP_CHECK_INTERVAL);
+            budget.shed_load();
+        }
+    })?;
     server.has_partition_metrics = settings.partition_metrics;
     server.large_requests = Some(large_requests.handle().clone());
     if settings.oauth_keys.is_some() {

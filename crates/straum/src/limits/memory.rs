@@ -17,7 +17,8 @@
 //! that.
 //!
 //! Reservations are estimates. In case one is too low, memory counts as free only if the heap has
-//! room for it, too: see [`MemoryBudget::limit_heap`].
+//! room for it, too: see [`MemoryBudget::limit_heap`]. If the heap overflows nonetheless, the
+//! broker [sheds load](MemoryBudget::shed_load).
 //!
 //! A client is a principal on a host.
 
@@ -73,6 +74,12 @@ const GROWTH_TIMEOUT: Duration = Duration::from_secs(30);
 /// When the heap is full, requests count as up to this many times their reservations. Without a
 /// bound, a heap that something else has filled would stop all requests.
 const MAX_UNDERESTIMATE: usize = 16;
+
+/// The time between two calls of [`MemoryBudget::shed_load`].
+pub const HEAP_CHECK_INTERVAL: Duration = Duration::from_millis(25);
+
+/// The number of connections with requests in progress that load shedding leaves open.
+const SPARED_CONNECTIONS: usize = 64;
 
 /// The reason why a request cannot have more memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -145,6 +152,8 @@ struct Ledger {
     received_bytes: usize,
     heap_bytes: fn() -> usize,
     max_heap_bytes: usize,
+    /// The smallest size of the heap since load was last shed.
+    low_heap_bytes: usize,
     clients: Slab<ClientEntry>,
     client_ids: HashMap<String, usize>,
     connections: Slab<ConnectionEntry>,
@@ -261,6 +270,7 @@ impl MemoryBudget {
             received_bytes: 0,
             heap_bytes: || 0,
             max_heap_bytes: usize::MAX,
+            low_heap_bytes: usize::MAX,
             clients: Slab::new(),
             client_ids: HashMap::new(),
             connections: Slab::new(),
@@ -281,6 +291,23 @@ impl MemoryBudget {
     pub fn limit_heap(&self, heap_bytes: fn() -> usize, max_bytes: usize) {
         let mut ledger = self.lock();
         (ledger.heap_bytes, ledger.max_heap_bytes) = (heap_bytes, max_bytes);
+    }
+
+    /// Evicts all but the lightest busy connections if the heap is an eighth over its limit.
+    /// Admission cannot prevent that if many requests allocate far more than they have reserved.
+    pub fn shed_load(&self) {
+        let mut ledger = self.lock();
+        let (bytes, max_bytes) = ((ledger.heap_bytes)(), ledger.max_heap_bytes);
+        ledger.low_heap_bytes = bytes.min(ledger.low_heap_bytes);
+        // If something else has filled the heap, only further growth is a reason to try again.
+        let has_grown = bytes - ledger.low_heap_bytes > max_bytes / 2;
+        if has_grown && bytes.saturating_sub(max_bytes) > max_bytes / 8 {
+            ledger.low_heap_bytes = bytes;
+            let busy = ledger.connections.iter().filter(|(_, it)| it.bytes > 0);
+            let mut ids: Vec<_> = busy.map(|(id, _)| id).collect();
+            ids.sort_by_key(|id| ledger.weights(*id));
+            ids.into_iter().skip(SPARED_CONNECTIONS).for_each(|id| ledger.evict(id));
+        }
     }
 
     /// Returns how many idle connections of `connection_bytes` each a budget has room for, beside
@@ -583,7 +610,7 @@ impl Ledger {
         candidates.sort_by_key(|id| Reverse(self.weights(*id)));
         for id in candidates {
             let weights = self.weights(id);
-            let connection = &mut self.connections[id];
+            let connection = &self.connections[id];
             let must_yield = |blocked: &&BlockedEntry| {
                 let is_overdue = now >= blocked.since + STALL_TIMEOUT;
                 let is_slow = blocked.on != BlockedOn::Memory
@@ -620,13 +647,18 @@ impl Ledger {
             if blocked.on == BlockedOn::LongPoll {
                 connection.signals.interrupted.notify_waiters();
             } else {
-                connection.is_evicted = true;
-                connection.signals.evicted.notify_one();
-                self.evictions += 1;
+                self.evict(id);
             }
-            missing_bytes = missing_bytes.saturating_sub(connection.bytes);
-            deadlocked_bytes = deadlocked_bytes.saturating_sub(connection.bytes);
+            missing_bytes = missing_bytes.saturating_sub(weights.1);
+            deadlocked_bytes = deadlocked_bytes.saturating_sub(weights.1);
         }
+    }
+
+    fn evict(&mut self, id: usize) {
+        let connection = &mut self.connections[id];
+        self.evictions += u64::from(!connection.is_evicted);
+        connection.is_evicted = true;
+        connection.signals.evicted.notify_one();
     }
 }
 
@@ -941,6 +973,19 @@ mod tests {
         drop(stalled);
         drop(held);
         assert!(waiting.now_or_never().is_some());
+    }
+
+    #[test]
+    fn overflowing_heap_costs_the_heaviest_client_its_busy_connections_once() {
+        let budget = budget_with_heap_limit();
+        let request = |client| connect(&budget, client).reserve(1).now_or_never().unwrap().unwrap();
+        for (heap_mb, evicted) in [(20, 0), (110, 0), (120, 137), (130, 0), (20, 0), (120, 137)] {
+            let heavy: Vec<_> = (0..200).map(|_| request("heavy")).collect();
+            let others = [request("light"), connect(&budget, "heavy").empty_reservation()];
+            HEAP_BYTES.set(heap_mb * MB);
+            budget.shed_load();
+            assert_eq!((count_evicted(&heavy), count_evicted(&others)), (evicted, 0), "{heap_mb}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -169,8 +169,9 @@ pub async fn serve(
     };
     let writing = async {
         tokio::select! {
-            written = write_responses(server, output, in_flight, account) => written,
+            biased; // An evicted connection's requests must not allocate any more.
             () = account.evicted() => Err(CloseConnection(EVICTED.into()).into()),
+            written = write_responses(server, output, in_flight, account) => written,
             () = wait_for_writer_stop(writer_stop) => Ok(()),
         }
     };
