@@ -124,15 +124,16 @@ pub(super) async fn search(
     let sum = |value: fn(&ScanRange) -> i64| {
         search.ranges.values().map(value).fold(0, i64::saturating_add)
     };
-    Ok(json!({
-        "messages": search.page.iter().map(|message| &message.json).collect::<Vec<_>>(),
+    let mut response = json!({
         "ranges": search.ranges.values().collect::<Vec<_>>(),
         "ends": ends,
         "remaining": sum(ScanRange::remaining),
         "unvisited_count": sum(|range| (range.remaining() > 0 && !range.is_visited).into()),
         "total": sum(|range| range.total),
         "unknowns": search.unknowns,
-    }))
+    });
+    response["messages"] = search.page.iter().map(MatchedRecord::to_json).collect();
+    Ok(response)
 }
 
 /// Resolves a search's start and end positions to a scan range for each available partition.
@@ -304,5 +305,5 @@ pub(super) async fn get_message(
     reader.max_display_bytes = DETAIL_BYTES;
     let record = reader.find_first(partition, offset..offset.saturating_add(1)).await?;
     let not_found = || ConsoleError(StatusCode::NOT_FOUND, "This message no longer exists.".into());
-    Ok(record.ok_or_else(not_found)?.json)
+    Ok(record.ok_or_else(not_found)?.to_json())
 }

@@ -44,7 +44,14 @@ pub(super) struct MatchedRecord {
     pub(super) partition: i32,
     pub(super) offset: i64,
     pub(super) time_ms: i64,
-    pub(super) json: Value,
+    /// Serialized, since a tree takes over a kilobyte for each header.
+    json: String,
+}
+
+impl MatchedRecord {
+    pub(super) fn to_json(&self) -> Value {
+        serde_json::from_str(&self.json).unwrap_or_default()
+    }
 }
 
 /// The result of scanning one fetch response.
@@ -231,7 +238,7 @@ impl Scanner {
             if result.matches.len() == PAGE_SIZE {
                 result.matches.pop_front();
             }
-            let json = decoder.render(partition, record, self.max_display_bytes);
+            let json = decoder.render(partition, record, self.max_display_bytes).to_string();
             result.matches.push_back(MatchedRecord { partition, offset, time_ms, json });
         }
     }
