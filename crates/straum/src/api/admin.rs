@@ -79,8 +79,26 @@ impl<'a> AdminOperation<'a> {
         &self,
         plan: impl Fn(&MetadataImage) -> Result<(WriteBatch, T), ApiError>,
     ) -> Result<(T, Vec<Outcome>), ApiError> {
+        self.propose_from(Arc::clone(&self.image), None, plan).await
+    }
+
+    /// Like [`propose`](Self::propose), for a plan that is too costly to be made out of
+    /// [turn](Self::wait_for_turn).
+    pub(super) async fn propose_large<T>(
+        &self,
+        plan: impl Fn(&MetadataImage) -> Result<(WriteBatch, T), ApiError>,
+    ) -> Result<T, ApiError> {
+        let turn = Some(self.wait_for_turn().await?);
+        Ok(self.propose_from(self.call.server.broker.image(), turn, plan).await?.0)
+    }
+
+    async fn propose_from<T>(
+        &self,
+        mut image: Arc<MetadataImage>,
+        mut turn: Option<MutexGuard<'a, ()>>,
+        plan: impl Fn(&MetadataImage) -> Result<(WriteBatch, T), ApiError>,
+    ) -> Result<(T, Vec<Outcome>), ApiError> {
         let broker = &self.call.server.broker;
-        let (mut image, mut turn) = (Arc::clone(&self.image), None);
         loop {
             let (mut batch, value) = plan(&image)?;
             if turn.is_none() && batch.size_bytes() > MAX_SMALL_WRITE_BYTES {

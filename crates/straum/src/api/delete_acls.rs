@@ -32,7 +32,7 @@ pub(crate) async fn handle(
     let admin = AdminOperation::start(&call, MAX_TIMEOUT_MS).await?;
     let filters: Vec<_> = request.filters.iter().map(to_acl_filter).collect();
     let audits = Mutex::new(Vec::new());
-    let deleted = admin.propose(|image| {
+    let deleted = admin.propose_large(|image| {
         // An earlier attempt has met a conflict, and deleted nothing.
         let mut audits = audits.lock().unwrap_or_else(PoisonError::into_inner);
         audits.drain(..).for_each(AuditedChange::cancel);
