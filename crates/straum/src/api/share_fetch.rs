@@ -615,7 +615,8 @@ impl<'a> Exchange<'a> {
             }
         };
         let selected = selected.map_err(|error| self.partition(id).fetch_error_code = error.code());
-        let Ok(selection) = selected else { return Ok(None) };
+        let Ok(mut selection) = selected else { return Ok(None) };
+        selection.finish();
         *allowance = selection.allowance;
         Ok((!selection.transitions.is_empty()).then_some(Claim { id, topic, log, selection, turn }))
     }

@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use crate::metadata::topics::MAX_PARTITIONS;
+use crate::metadata::topics::{MAX_PARTITIONS, MAX_TOPIC_NAME_BYTES};
 
 /// The definition of a config.
 #[derive(Debug)]
@@ -385,7 +385,7 @@ impl ValidValues {
             }
             Text | TextList => true,
             ResetStrategy => OffsetReset::parse(value).is_some(),
-            DeadLetterTopic => !value.starts_with("__"),
+            DeadLetterTopic => value.len() <= MAX_TOPIC_NAME_BYTES && !value.starts_with("__"),
             Replicas => {
                 ["", "*"].contains(&value) || split_list(value).all(is_partition_broker_pair)
             }

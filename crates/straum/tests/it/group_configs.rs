@@ -108,6 +108,7 @@ async fn share_configs_are_validated_and_follow_broker_defaults() {
         (GROUP, "share.delivery.count.limit", "101", invalid),
         (GROUP, "share.heartbeat.interval.ms", "4999", invalid),
         (GROUP, "errors.deadletterqueue.topic.name", "__dlq", invalid),
+        (GROUP, "errors.deadletterqueue.topic.name", &"q".repeat(250), invalid),
         (GROUP, "errors.deadletterqueue.topic.name", "dlq.g", 0),
         ((BROKER, ""), "group.share.session.timeout.ms", "5000", invalid),
     ] {

@@ -211,6 +211,11 @@ impl Selection {
         self
     }
 
+    /// Frees the available offsets, for which a pending acquisition has no memory reserved.
+    pub(super) fn finish(&mut self) {
+        self.available = VecDeque::new();
+    }
+
     /// Skips the available offsets before `end`.
     fn skip_before(&mut self, end: Offset) {
         while let Some((offsets, _)) = self.available.front().filter(|(it, _)| it.start < end) {
