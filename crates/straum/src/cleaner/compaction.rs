@@ -3,7 +3,6 @@
 //! key (`key_map.rs`, `scan.rs`), then rewrites the retained records (`rewrite.rs`).
 
 pub mod aborted;
-pub mod bitmap;
 mod candidate;
 pub mod checkpoint;
 mod disk_space;

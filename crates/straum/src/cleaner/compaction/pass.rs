@@ -93,7 +93,7 @@ pub fn run_pass(log: &mut impl CompactableLog, plan: &PassPlan) -> io::Result<Pa
         keyless,
         unreadable,
     } = scan;
-    let retained = bitmap.count_in(0..records);
+    let retained = bitmap.len();
     let outcome = PassOutcome {
         end: None,
         trailing_gap: None,
@@ -110,7 +110,7 @@ pub fn run_pass(log: &mut impl CompactableLog, plan: &PassPlan) -> io::Result<Pa
     let mut rewriter = BatchRewriter::new(plan.retained_times.clone());
     for window in positions.windows(2) {
         let &[(from, first), (to, next)] = window else { continue };
-        if bitmap.count_in(first..next) == 0 {
+        if bitmap.range_cardinality(first..next) == 0 {
             continue;
         }
         let slices = read_between(log, from, to)?;

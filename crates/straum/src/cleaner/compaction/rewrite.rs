@@ -4,9 +4,9 @@
 use std::ops::{Range, RangeInclusive};
 use std::{io, mem};
 
+use roaring::RoaringTreemap;
 use straum_engine::{Offset, Payload};
 
-use super::bitmap::RecordBitmap;
 use super::scan::header_and_count;
 use crate::protocol::batch::{self, BatchHeader, base_offset, encode_header, rebuild_with_records};
 use crate::protocol::compression::Codec;
@@ -91,11 +91,12 @@ impl BatchRewriter {
     pub fn rewrite_batch(
         &mut self,
         payload: &Payload<'_>,
-        retained: &RecordBitmap,
+        retained: &RoaringTreemap,
         first: u64,
     ) -> io::Result<()> {
         let (header, count) = header_and_count(payload);
-        let retained_count = retained.count_in(first..first + count);
+        let retained_count =
+            (first..first + count).filter(|it| retained.contains(*it)).count() as u64;
         if retained_count == 0 {
             return Ok(());
         }

@@ -3,9 +3,9 @@
 use std::io;
 use std::path::PathBuf;
 
+use roaring::RoaringTreemap;
 use straum_engine::{Offset, Payload};
 
-use super::bitmap::RecordBitmap;
 use super::key_map::KeyMap;
 use crate::protocol::batch::{
     BatchHeader, base_offset, is_control, is_gap_placeholder, read_header,
@@ -26,7 +26,7 @@ pub fn header_and_count(payload: &Payload<'_>) -> (Option<BatchHeader>, u64) {
 #[derive(Debug)]
 pub struct KeyScanner {
     keys: KeyMap,
-    retained: RecordBitmap,
+    retained: RoaringTreemap,
     next_number: u64,
     /// Tombstones below this offset are deleted.
     tombstone_horizon: Offset,
@@ -40,7 +40,7 @@ pub struct KeyScanner {
 #[derive(Debug)]
 pub struct KeyScanResult {
     /// The retained records.
-    pub retained: RecordBitmap,
+    pub retained: RoaringTreemap,
     /// The offset of the first tombstone that has not expired. It may be superseded.
     pub first_tombstone: Option<Offset>,
     /// The end of the last batch with a keyed or unreadable record, or 0 if there is none.
@@ -58,7 +58,7 @@ impl KeyScanner {
     pub fn new(temp_dir: PathBuf, tombstone_horizon: Offset) -> Self {
         Self {
             keys: KeyMap::new(temp_dir),
-            retained: RecordBitmap::default(),
+            retained: RoaringTreemap::default(),
             next_number: 0,
             tombstone_horizon,
             first_tombstone: None,
@@ -109,7 +109,7 @@ impl KeyScanner {
         }
         if number < end {
             self.unreadable += count;
-            (self.next_number..end).for_each(|number| self.retained.insert(number));
+            self.retained.insert_range(self.next_number..end);
         }
         if count > self.keyless - keyless_before {
             self.keyed_end = payload.offset + u64::from(payload.count);
@@ -133,7 +133,7 @@ impl KeyScanner {
             unreadable,
             ..
         } = self;
-        keys.for_each_retained(|number| retained.insert(number))?;
+        keys.for_each_retained(|number| _ = retained.insert(number))?;
         Ok(KeyScanResult { retained, first_tombstone, keyed_end, records, keyless, unreadable })
     }
 }
