@@ -314,11 +314,13 @@ impl SegmentRewriteJob {
     }
 
     /// Returns a generation that differs from those of listed segments and of other replicas'
-    /// concurrent rewrites.
+    /// concurrent rewrites. Generation 0 marks a snapshot, and the largest one is invalid.
     fn unused_generation(&self) -> u32 {
         let segments = &self.list.segments;
         let mut generation = (self.instance >> 32) as u32;
-        while segments.iter().any(|listed| listed.sorted.trailer.generation == generation) {
+        while [0, u32::MAX].contains(&generation)
+            || segments.iter().any(|listed| listed.sorted.trailer.generation == generation)
+        {
             generation = generation.wrapping_add(1);
         }
         generation
