@@ -168,6 +168,8 @@ pub enum AdminError {
     DivergedSource,
     /// Another process is writing to the storage.
     InUse,
+    /// Something has become unreadable since it was verified.
+    Unstable,
     /// A bucket's segment list would exceed its size limit.
     TooManySegments,
 }
@@ -185,6 +187,9 @@ impl fmt::Display for AdminError {
                 f.write_str("the source was rolled back or replaced since the last copy")
             }
             Self::InUse => f.write_str("a broker, a copy or a repair is writing to the storage"),
+            Self::Unstable => {
+                f.write_str("records have become unreadable since they were verified")
+            }
             Self::TooManySegments => f.write_str("there are too many segments for one bucket"),
         }
     }

@@ -31,7 +31,8 @@ impl Assessment {
     ///
     /// # Errors
     /// Returns [`InUse`](AdminError::InUse) if a broker has written to the bucket since it
-    /// was verified, or a storage error.
+    /// was verified, [`Unstable`](AdminError::Unstable) rather than give up anything else, or a
+    /// storage error.
     pub fn repair(mut self, progress: Progress<'_>) -> Result<String> {
         let view = &self.view;
         let storage = &view.storage.clone();
@@ -78,16 +79,16 @@ impl Assessment {
         let (mut rows, mut needs_rewrite) = (BTreeMap::new(), false);
         self.view.walk(index..index + 1, selection, depth, &mut |_, item| {
             needs_rewrite |= match item {
-                Item::Row(slot, _, summary) => {
+                Item::Row(slot, first, summary) => {
                     rows.insert(slot, summary);
                     let offsets = next_needed(slot, selection, output)..summary.next_offset;
-                    self.findings.overlaps_hole(summary.id, &offsets)
+                    offsets.start < first || self.findings.overlaps_hole(summary.id, &offsets)
                 }
                 // Garbage collection would delete a payload whose deletion is lost.
                 Item::Chunk(_, chunk) => payload_pointers(&chunk).any(|(pointer, _)| {
                     !data_objects.iter().any(|it| it.contains(pointer.instance, pointer.number))
                 }),
-                Item::Damage(..) => false,
+                Item::Damage(..) => return Err(AdminError::Unstable),
             };
             Ok(())
         })?;
@@ -193,11 +194,7 @@ impl Assessment {
         else {
             return Ok(());
         };
-        // Anything else was readable a moment ago, and the operator has not agreed to lose it.
-        let mut holes = self.findings.holes.get(&log.id).into_iter().flatten();
-        if !holes.any(|hole| hole.start <= cursor.0 && end <= hole.end) {
-            return Err(AdminError::InUse);
-        }
+        self.findings.check_lost(log.id, cursor.0..end)?;
         let aborts = self.aborts.range((slot, cursor.0)..(slot, end));
         let markers = aborts.map(|((_, offset), abort)| (*offset, Some(abort.producer)));
         for (offset, producer) in markers.chain([(end, None)]) {

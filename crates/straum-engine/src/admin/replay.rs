@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::entries::{JournalItem, is_anchor};
-use super::{Damage, RecordFormat};
+use super::{AdminError, Damage, RecordFormat, Result};
 use crate::chunk::PayloadLocation;
 use crate::command::encoding::SEQUENCE_MODULUS;
 use crate::command::partition_log::{owning_partition, partition_log, split_partition_log};
@@ -79,6 +79,14 @@ impl Findings {
         !offsets.is_empty() && after.is_some_and(|hole| hole.start < offsets.end)
     }
 
+    /// Checks that offsets which a read has skipped are known to be lost.
+    pub(super) fn check_lost(&self, log: LogId, offsets: Range<Offset>) -> Result<()> {
+        let holes = self.holes.get(&log).map_or(&[][..], Vec::as_slice);
+        let hole = holes.get(holes.partition_point(|hole| hole.end < offsets.end));
+        let is_lost = offsets.is_empty() || hole.is_some_and(|hole| hole.start <= offsets.start);
+        is_lost.then_some(()).ok_or(AdminError::Unstable)
+    }
+
     pub(super) fn has_losses(&self) -> bool {
         !self.holes.is_empty() || !self.lost_entries.is_empty() || self.has_unknown_losses
     }
@@ -125,6 +133,8 @@ pub(super) struct Replay<'a> {
     pub(super) reached: Position,
     /// The first position whose entry was lost.
     pub(super) first_gap: Option<Position>,
+    /// The position of the first anchor that breaks the chain.
+    pub(super) first_fork: Option<Position>,
     /// The position of the last entry with a `Compact` command, or an earlier one after a gap.
     pub(super) last_compaction: Option<Position>,
     /// Whether an entry other than an anchor was found.
@@ -170,6 +180,7 @@ impl<'a> Replay<'a> {
             has_log_ids: true,
             reached: end.position,
             first_gap: None,
+            first_fork: None,
             last_compaction: None,
             has_commands: false,
             is_degraded: false,
@@ -246,6 +257,7 @@ impl<'a> Replay<'a> {
             && effects.is_none()
         {
             self.findings.add_damage(Damage::new(file, INTERRUPTED));
+            self.first_fork.get_or_insert(position);
         } else if position < self.end.position || !is_chained {
             self.findings.add_damage(Damage::new(file, "belongs to a different history"));
             self.lose_entries(self.end.position, false);

@@ -52,7 +52,7 @@ pub fn verify(
     format: &RecordFormat,
     progress: Progress<'_>,
 ) -> Result<Assessment> {
-    let (mut intact, mut previous_damage) = (HashSet::new(), Vec::new());
+    let (mut intact, mut previous) = (HashSet::new(), Findings::default());
     let mut assess = |extent| {
         let view = View::open(storage, format, extent)?;
         let (findings, corrupt_objects, aborts) = Default::default();
@@ -63,12 +63,13 @@ pub fn verify(
     // A running broker deletes files and appends to the journal, which can look like damage once.
     for round in 1.. {
         let mut assessment = assess(Extent::Complete)?;
-        let damage = &assessment.findings.damage;
-        let is_lasting = damage.iter().any(|damage| previous_damage.contains(damage));
+        let Findings { damage, holes, .. } = &assessment.findings;
+        let is_lasting = damage.iter().any(|damage| previous.damage.contains(damage));
         if round == MAX_ROUNDS && !damage.is_empty() && !is_lasting {
             return Err(super::AdminError::InUse);
         }
-        if damage.is_empty() || *damage == previous_damage || round == MAX_ROUNDS {
+        let is_stable = *damage == previous.damage && *holes == previous.holes;
+        if damage.is_empty() || is_stable || round == MAX_ROUNDS {
             if damage.iter().any(|damage| damage.problem == LACKS_PAYLOADS) {
                 drop(assessment);
                 assessment = assess(Extent::Truncated)?;
@@ -79,7 +80,7 @@ pub fn verify(
             assessment.give_up_undecided_transactions()?;
             return Ok(assessment);
         }
-        previous_damage = assessment.findings.damage;
+        previous = assessment.findings;
     }
     unreachable!("the last round returns")
 }
@@ -281,9 +282,10 @@ impl Assessment {
             }
             // The prefix of an unfinished pass can end anywhere.
             let mut splits_payload = false;
-            for_each_payload(view, &[(slot, end..end + 1)].into(), |_, payload| {
-                splits_payload |=
-                    payload.offset < end && !self.findings.overlaps_hole(id, &(end..end + 1));
+            let is_retained = (log.start_offset()..log.next_offset()).contains(&end);
+            let selection = is_retained.then_some((slot, end..end + 1)).into_iter().collect();
+            for_each_payload(view, &self.findings, &selection, |_, payload| {
+                splits_payload |= payload.offset < end;
             })?;
             if !splits_payload {
                 let command = Command::Compact { log: name, id, prefix, end, checkpoint: b"" };
@@ -314,7 +316,7 @@ impl Assessment {
                 owners.insert(index_slot, slot);
             }
         }
-        for_each_payload(view, &indexes, |slot, entry| {
+        for_each_payload(view, findings, &indexes, |slot, entry| {
             let mut reader = ByteReader(entry.bytes);
             if let (Some(producer), Some(first_offset)) = (reader.varint(), reader.varint()) {
                 // An entry's timestamp field holds the offset of the control record.
@@ -326,7 +328,7 @@ impl Assessment {
         })?;
 
         let mut scans = BTreeMap::new();
-        for_each_payload(view, &undecided, |slot, payload| {
+        for_each_payload(view, findings, &undecided, |slot, payload| {
             let Some((_, log)) = view.state.logs.get_by_slot(slot) else { return };
             let scan = scans.entry(slot).or_insert_with(|| TransactionScan::new(log.id));
             let offsets = payload.offset..payload.offset + u64::from(payload.count);
@@ -386,22 +388,33 @@ impl TransactionScan {
     }
 }
 
-/// Visits the readable payloads of the selected logs, each with the slot of its log.
+/// Visits exactly those payloads of the selected logs that are not lost, each with the slot of its
+/// log.
 fn for_each_payload(
     view: &View,
+    findings: &Findings,
     selection: &Selection,
     mut visit: impl FnMut(u32, Payload<'_>),
 ) -> Result<()> {
     if selection.is_empty() {
         return Ok(());
     }
-    view.groups(0).into_iter().try_for_each(|group| {
+    let mut remaining = selection.clone();
+    let log_id = |slot| view.state.logs.get_by_slot(slot).map_or(0, |(_, log)| log.id);
+    for group in view.groups(0) {
         view.walk(group, selection, Depth::Payloads, &mut |_, item| {
-            if let Item::Chunk(slot, chunk) = item {
-                let payloads = chunk.payloads(&chunk.start_cursor(), &chunk.end_cursor());
-                payloads.for_each(|payload| visit(slot, payload));
+            let Item::Chunk(slot, chunk) = item else { return Ok(()) };
+            let (id, next) = (log_id(slot), &mut remaining.entry(slot).or_default().start);
+            findings.check_lost(id, *next..chunk.first_offset())?;
+            *next = chunk.next_offset().max(*next);
+            for payload in chunk.payloads(&chunk.start_cursor(), &chunk.end_cursor()) {
+                let offsets = payload.offset..payload.offset + u64::from(payload.count);
+                if !findings.overlaps_hole(id, &offsets) {
+                    visit(slot, payload);
+                }
             }
             Ok(())
-        })
-    })
+        })?;
+    }
+    remaining.into_iter().try_for_each(|(slot, offsets)| findings.check_lost(log_id(slot), offsets))
 }

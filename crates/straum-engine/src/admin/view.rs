@@ -115,7 +115,7 @@ impl View {
         let sorted_end = catalog.sorted_end()?.max(start.position);
         catalog.replay(&mut replay)?;
         let is_exact = replay.first_gap.unwrap_or(replay.end.position) >= sorted_end
-            && !catalog.has_copied_payloads(start.position)?;
+            && !catalog.has_copied_payloads(start.position, replay.first_fork)?;
         let packed_end = packed_end(&replay.state, sorted_end).max(start.position);
         if is_exact && packed_end > start.position {
             // The entries may refer to data objects that were deleted after they were packed.
@@ -395,10 +395,13 @@ impl<'a> Catalog<'a> {
     }
 
     /// Returns whether a copy or a repair wrote a segment from `start` on. No entry has its
-    /// payloads.
-    fn has_copied_payloads(&mut self, start: Position) -> Result<bool> {
+    /// payloads, unless it only replaces a segment before the `fork` with which that began in a
+    /// bucket.
+    fn has_copied_payloads(&mut self, start: Position, fork: Option<Position>) -> Result<bool> {
+        let fork = fork.filter(|_| matches!(self.storage, Storage::Bucket(_))).unwrap_or(0);
         for index in self.ids.partition_point(|(first, _)| *first < start)..self.ids.len() {
-            if self.is_incomplete(index)? {
+            let trailer = self.get(self.ids[index])?.map(|sorted| sorted.trailer);
+            if trailer.is_some_and(|it| it.is_incomplete && it.end_position > fork) {
                 return Ok(true);
             }
         }

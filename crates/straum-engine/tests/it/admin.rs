@@ -6,6 +6,7 @@
 mod journal;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 use std::sync::{Mutex, OnceLock};
 
 use journal::{Contents, Files, Journal, Key, Location, Workload, format, topic_log};
@@ -822,6 +823,36 @@ fn check_interrupted_repairs(files: &Files) {
         let location = Location::new(true, &location.files());
         repair(&location);
         assert!(location.start(false).unwrap().contents() == expected, "after {writes} writes");
+    }
+}
+
+/// A repair reads the storage several times, and a failing disk need not respond the same each time.
+#[test]
+fn transient_read_error_does_not_change_the_result_of_a_repair() {
+    let (source, mut journal, _) = populate(false, 12, 0);
+    let (log, backup) = (&topic_log(1, 0), Location::new(true, &Files::new()));
+    for is_commit in [false, true, true] {
+        let issuer = current_issuer(&journal);
+        journal.append(&topic_log(2, 0), b"p0");
+        journal
+            .write(&[first_append(issuer, log, b"d\x01 LOST"), end_transaction(issuer, is_commit)]);
+        copy(&source, &backup).unwrap();
+    }
+    let has_marker = |bytes: &[u8]| bytes.windows(4).any(|window| window == b"LOST");
+    let (oldest, _) = backup.files().into_iter().find(|(_, bytes)| has_marker(bytes)).unwrap();
+    let reliable = corrupt_at(&backup, &oldest, b"LOST");
+    let files = reliable.files();
+    repair(&reliable);
+    let expected = reliable.start(false).unwrap().contents();
+    for reads in 0.. {
+        let location = Location::new(true, &files);
+        let Location::Bucket(bucket) = &location else { unreachable!() };
+        bucket.reads_before_fault.store(reads, Ordering::Relaxed);
+        try_repair(&location).or_else(|_| try_repair(&location)).unwrap();
+        if bucket.reads_before_fault.load(Ordering::Relaxed) >= 0 {
+            break;
+        }
+        assert!(location.start(false).unwrap().contents() == expected, "after {reads} reads");
     }
 }
 

@@ -159,6 +159,10 @@ fn next_step(error: &AdminError) -> &'static str {
             ". It was not modified; copy to an empty location instead, such as a new \
              directory, prefix or ?schema=NAME"
         }
+        AdminError::Unstable => {
+            ". Stop any broker, and run this command again. If a disk is failing, copy its files \
+             to another one first"
+        }
         AdminError::InUse => ". Stop it, and run this command again",
         AdminError::Storage(OpenError::Incomplete) => {
             ". Run the interrupted command again to finish it. If an earlier copy completed, \
@@ -186,7 +190,8 @@ impl StorageError {
             Self::Io(_)
             | Self::Directory(..)
             | Self::Admin {
-                source: AdminError::InUse | AdminError::Storage(OpenError::Io { .. }),
+                source:
+                    AdminError::InUse | AdminError::Unstable | AdminError::Storage(OpenError::Io { .. }),
                 ..
             } => 1,
             Self::Urls(_) | Self::Memory | Self::Location(_, StorageOpenError::Bucket(_), _) => 2,

@@ -57,6 +57,8 @@ pub(super) type Files = BTreeMap<String, Vec<u8>>;
 pub(super) struct MemoryBucket {
     objects: Mutex<Files>,
     remaining_writes: AtomicI64,
+    /// The number of reads of segments and data objects before one fails. Later ones succeed again.
+    pub(super) reads_before_fault: AtomicI64,
     /// An entry that the next read of it does not find.
     pub(super) hidden_entry: Mutex<Option<u64>>,
 }
@@ -92,6 +94,9 @@ impl BlockingObjectStore for MemoryBucket {
         parts: &[(ObjectLocation, Range<u64>)],
         sink: &mut dyn FnMut(&[u8]),
     ) -> io::Result<()> {
+        if self.reads_before_fault.fetch_sub(1, Ordering::Relaxed) == 0 {
+            return Err(io::ErrorKind::NotFound.into());
+        }
         for (location, range) in parts {
             let [start, end] = [range.start, range.end].map(|pos| usize::try_from(pos).unwrap());
             sink(self.get(*location)?.get(start..end).ok_or(io::ErrorKind::UnexpectedEof)?);
@@ -194,6 +199,7 @@ impl Location {
             return Self::Bucket(Arc::new(MemoryBucket {
                 objects,
                 remaining_writes,
+                reads_before_fault: (-1).into(),
                 hidden_entry: Mutex::default(),
             }));
         }
