@@ -112,6 +112,9 @@ impl View {
         let (snapshot, mut replay) =
             catalog.newest_snapshot(format, Position::MAX, includes_incomplete)?;
         let start = replay.end;
+        if !includes_incomplete {
+            catalog.omit_uncommitted_tail(start.position)?;
+        }
         let sorted_end = catalog.sorted_end()?.max(start.position);
         catalog.replay(&mut replay)?;
         let is_exact = replay.first_gap.unwrap_or(replay.end.position) >= sorted_end
@@ -388,6 +391,21 @@ impl<'a> Catalog<'a> {
         let problem = if has_commands { "is not followed by a snapshot" } else { INTERRUPTED };
         self.damage.push(Damage::new(self.storage.segment_name(id), problem));
         Ok(!has_commands)
+    }
+
+    /// Omits what a repair has written from `start` on in place of later segments that still exist.
+    fn omit_uncommitted_tail(&mut self, start: Position) -> Result<()> {
+        let Storage::Bucket(_) = self.storage else { return Ok(()) };
+        for index in (self.ids.partition_point(|(first, _)| *first < start)..self.ids.len()).rev() {
+            if let Some(SortedSegment { header, trailer }) = self.get(self.ids[index])?
+                && trailer.is_incomplete
+                && let covered = (header.first_position + 1..trailer.end_position)
+                && self.ids[index..].iter().any(|(first, _)| covered.contains(first))
+            {
+                self.ids.remove(index);
+            }
+        }
+        Ok(())
     }
 
     fn is_incomplete(&mut self, index: usize) -> Result<bool> {

@@ -809,6 +809,17 @@ fn interrupted_repair_keeps_the_end_of_an_empty_log() {
     check_interrupted_repairs(&files);
 }
 
+#[test]
+fn interrupted_repair_replays_the_entries_of_corrupt_segments_again() {
+    let (location, mut journal, _) = populate(true, 12, 0);
+    while journal.listed_segments().len() < 2 {
+        journal.append(&topic_log(1, 0), b"p0");
+    }
+    let mut files = location.files();
+    files.iter_mut().filter(|it| it.0.starts_with("segment/")).for_each(|it| it.1.truncate(100));
+    check_interrupted_repairs(&files);
+}
+
 /// Checks that the repair of a bucket has the same result wherever its first run is interrupted.
 fn check_interrupted_repairs(files: &Files) {
     let uninterrupted = Location::new(true, files);
