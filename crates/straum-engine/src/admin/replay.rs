@@ -479,7 +479,7 @@ impl<'a> Replay<'a> {
                 self.restore_prefix(name, &prefix, start);
             }
         }
-        self.findings.may_lack_compacted_records =
+        self.findings.may_lack_compacted_records |=
             self.doubtful_starts.keys().any(|name| self.state.logs.get(name).is_some());
     }
 

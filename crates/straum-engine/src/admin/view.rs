@@ -135,6 +135,14 @@ impl View {
         if !is_exact {
             drop(replay);
             replay = catalog.piece_together(format, snapshot, &mut parts, sorted_end)?;
+            // The rows that a copy or a repair writes before its snapshot need not cover all logs.
+            let newest = parts.last().and_then(Part::segment).filter(|_| replay.end != start);
+            if newest
+                .is_some_and(|it| it.trailer.is_incomplete || is_rolled_back && !it.has_snapshot())
+            {
+                replay.findings.has_unknown_losses = true;
+                replay.findings.may_lack_compacted_records = true;
+            }
             catalog.replay(&mut replay)?;
         } else if replay.end == start && start.position > 0 {
             catalog.check_last_entry(&mut replay)?;
@@ -370,10 +378,10 @@ impl<'a> Catalog<'a> {
     /// followed them is lost.
     fn omit_incomplete(&mut self) -> Result<bool> {
         let Some(id) = self.ids.last().copied() else { return Ok(false) };
-        let Some(newest) = self.get(id)?.filter(|sorted| sorted.trailer.is_incomplete) else {
+        if !self.is_incomplete(self.ids.len() - 1)? {
             return Ok(false);
-        };
-        let (later, mut has_commands) = (newest.trailer.end_position..Position::MAX, false);
+        }
+        let (later, mut has_commands) = (self.sorted_end()?..Position::MAX, false);
         read_entries(self.storage, self.listing, self.journal_id, later, &mut |item| {
             has_commands |= matches!(item, JournalItem::Entry(_, entry, _) if !is_anchor(&entry));
             Ok(())
@@ -408,8 +416,15 @@ impl<'a> Catalog<'a> {
         Ok(())
     }
 
+    /// An unreadable segment counts like the one before it, unless its key shows that a broker
+    /// uploaded it.
     fn is_incomplete(&mut self, index: usize) -> Result<bool> {
-        Ok(self.get(self.ids[index])?.is_some_and(|sorted| sorted.trailer.is_incomplete))
+        let is_uploaded = matches!(self.storage, Storage::Bucket(_)) && self.ids[index].1 == 0;
+        let sorted = match self.get(self.ids[index])? {
+            None if !is_uploaded => self.get(self.ids[index.saturating_sub(1)])?,
+            sorted => sorted,
+        };
+        Ok(sorted.is_some_and(|sorted| sorted.trailer.is_incomplete))
     }
 
     /// Returns whether a copy or a repair wrote a segment from `start` on. No entry has its

@@ -329,6 +329,54 @@ fn campaign_with_compaction() {
     }
 }
 
+/// A backup loses its newest segments, whether or not its last run has completed.
+#[test]
+fn campaign_on_backups() {
+    let seeds: u64 = std::env::var("STRAUM_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
+    for seed in 0..seeds {
+        let (source, mut journal, mut workload) = populate(false, seed, 0);
+        let (mut files, mut previous) = (Files::new(), Contents::default());
+        for run in 0..3 {
+            workload.run(&mut journal, 10);
+            journal.compact(&topic_log(1, 0), run);
+            for writes in 2.. {
+                let backup = Location::new(true, &files);
+                backup.fail_after_writes(writes);
+                let is_complete = copy(&source, &backup).is_ok();
+                let current = journal.contents();
+                let versions = [&current, if is_complete { &current } else { &previous }];
+                for (removed, truncated) in [(0, 1), (0, 2), (1, 0), (1, 1), (2, 0)] {
+                    println!("seed {seed}, run {run}, {writes} writes: {removed}, {truncated}");
+                    let mut files = without_newest_segments(&backup, removed).files();
+                    let segments = files.iter_mut().filter(|it| it.0.starts_with("segment/"));
+                    segments.rev().take(truncated).for_each(|(_, bytes)| bytes.truncate(9));
+                    check_backup(&Location::new(true, &files), versions);
+                }
+                if is_complete {
+                    (files, previous) = (backup.files(), current);
+                    break;
+                }
+            }
+        }
+    }
+}
+
+/// Checks that the repair of a backup keeps one of two versions, apart from what it reports.
+fn check_backup(location: &Location, versions: [&Contents; 2]) {
+    let report = match admin::verify(&location.storage(), &format(), &|_, _| ()) {
+        Err(AdminError::Storage(OpenError::Incomplete)) => return,
+        assessment => assessment.unwrap().report(),
+    };
+    repair(location);
+    let journal = location.start(false).unwrap();
+    let repaired = journal.contents();
+    let is_kept = |expected: &Contents| {
+        let mut lost = expected.committed.difference(&repaired.committed);
+        lost.all(|key| is_reported_loss(key, expected, &journal, &report))
+    };
+    assert!(versions.into_iter().any(is_kept), "{report:?}");
+}
+
 /// Checks the repair of a journal in which deleted records may reappear.
 fn check_compacted(
     location: &Location,
@@ -364,20 +412,22 @@ fn check_compacted(
             "{key:?} is aborted: {report:?}"
         );
     }
-    for key @ (log, offset) in expected.committed.difference(&repaired.committed) {
-        let offset = expected.starts[log].max(*offset);
-        let mut losses = report.losses.iter().filter(|(_, offsets)| offsets.contains(&offset));
-        let is_excused = match journal.engine().bounds(log) {
-            Some(bounds) if offset < bounds.start_offset => report.may_lack_compacted_records,
-            Some(bounds) if offset < bounds.last_stable_offset => false,
-            Some(bounds) if offset < bounds.next_offset => !report.lost_entries.is_empty(),
-            _ => report.has_unknown_losses,
-        };
-        assert!(
-            is_excused || losses.any(|(name, _)| journal::is_named(log, name)),
-            "{key:?} is lost: {report:?}"
-        );
+    for key in expected.committed.difference(&repaired.committed) {
+        assert!(is_reported_loss(key, expected, &journal, &report), "{key:?} is lost: {report:?}");
     }
+}
+
+/// Returns whether a report accounts for a committed record that the repaired journal lacks.
+fn is_reported_loss((log, offset): &Key, old: &Contents, new: &Journal, report: &Report) -> bool {
+    let offset = old.starts[log].max(*offset);
+    let mut losses = report.losses.iter().filter(|(_, offsets)| offsets.contains(&offset));
+    let is_excused = match new.engine().bounds(log) {
+        Some(bounds) if offset < bounds.start_offset => report.may_lack_compacted_records,
+        Some(bounds) if offset < bounds.last_stable_offset => false,
+        Some(bounds) if offset < bounds.next_offset => !report.lost_entries.is_empty(),
+        _ => report.has_unknown_losses,
+    };
+    is_excused || losses.any(|(name, _)| journal::is_named(log, name))
 }
 
 #[test]
