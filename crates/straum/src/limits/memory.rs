@@ -78,7 +78,7 @@ const MAX_UNDERESTIMATE: usize = 16;
 /// The time between two calls of [`MemoryBudget::shed_load`].
 pub const HEAP_CHECK_INTERVAL: Duration = Duration::from_millis(25);
 
-/// The number of connections with requests in progress that load shedding leaves open.
+/// The maximum number of busy connections that load shedding leaves open.
 const SPARED_CONNECTIONS: usize = 64;
 
 /// The reason why a request cannot have more memory.
@@ -306,7 +306,8 @@ impl MemoryBudget {
             let busy = ledger.connections.iter().filter(|(_, it)| it.bytes > 0);
             let mut ids: Vec<_> = busy.map(|(id, _)| id).collect();
             ids.sort_by_key(|id| ledger.weights(*id));
-            ids.into_iter().skip(SPARED_CONNECTIONS).for_each(|id| ledger.evict(id));
+            let spared = SPARED_CONNECTIONS.min(ids.len().div_ceil(2));
+            ids.into_iter().skip(spared).for_each(|id| ledger.evict(id));
         }
     }
 
