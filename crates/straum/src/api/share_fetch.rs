@@ -618,7 +618,12 @@ impl<'a> Exchange<'a> {
         let Ok(mut selection) = selected else { return Ok(None) };
         selection.finish();
         *allowance = selection.allowance;
-        Ok((!selection.transitions.is_empty()).then_some(Claim { id, topic, log, selection, turn }))
+        if selection.transitions.is_empty() {
+            return Ok(None);
+        }
+        // Its command has the group id, and is kept, proposed and journaled.
+        memory.resize(memory.bytes() + 3 * group.id.len());
+        Ok(Some(Claim { id, topic, log, selection, turn }))
     }
 
     fn has_failed(&self, id: PartitionId) -> bool {
