@@ -7,7 +7,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use kafka_protocol::error::ResponseError;
-use rpds::{HashTrieMapSync, RedBlackTreeMapSync};
+use rpds::{HashTrieMapSync, RedBlackTreeMapSync, RedBlackTreeSetSync};
 use straum_engine::RegisterVersion;
 
 use crate::metadata::acl_binding::{
@@ -83,7 +83,7 @@ impl<'a> Resource<'a> {
 }
 
 /// ACL entries by resource name or prefix.
-type EntriesByName = HashTrieMapSync<Box<str>, Vec<AccessControlEntry>>;
+type EntriesByName = HashTrieMapSync<Box<str>, RedBlackTreeSetSync<AccessControlEntry>>;
 
 /// The bindings of one resource type, indexed for authorization.
 #[derive(Clone, Debug, Default)]
@@ -114,9 +114,11 @@ impl AclIndex {
             }
         };
         match by_name.get_mut(name) {
-            None => by_name.insert_mut(name.into(), vec![entry.clone()]),
-            Some(entries) if is_added => entries.push(entry.clone()),
-            Some(entries) if entries.len() > 1 => entries.retain(|existing| existing != entry),
+            None => {
+                by_name.insert_mut(name.into(), RedBlackTreeSetSync::from_iter([entry.clone()]))
+            }
+            Some(entries) if is_added => entries.insert_mut(entry.clone()),
+            Some(entries) if entries.size() > 1 => _ = entries.remove_mut(entry),
             Some(_) => _ = by_name.remove_mut(name),
         }
     }

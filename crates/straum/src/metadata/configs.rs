@@ -234,6 +234,9 @@ impl BrokerConfigs {
 /// The maximum length of a value, in bytes: that of a string in the protocol.
 const MAX_VALUE_BYTES: usize = i16::MAX as usize;
 
+/// The same for a config that topics inherit, since a response can repeat it for each of them.
+const MAX_INHERITED_VALUE_BYTES: usize = 64;
+
 /// The reason why a config change is invalid. Clients receive it with `INVALID_CONFIG`.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
@@ -248,8 +251,8 @@ pub enum ConfigError {
     )]
     UnknownForGroup(String),
     /// The value would not fit in a response.
-    #[error("the value of configuration {0} is longer than {MAX_VALUE_BYTES} bytes")]
-    TooLong(String),
+    #[error("the value of configuration {0} is longer than {1} bytes")]
+    TooLong(String, usize),
     /// The config cannot be changed.
     #[error("configuration {0} is read-only")]
     ReadOnly(String),
@@ -261,8 +264,9 @@ pub enum ConfigError {
         /// `APPEND` or `SUBTRACT`.
         operation: &'static str,
     },
-    /// The value has the wrong type or is out of range.
-    #[error("Invalid value {value} for configuration {name}: {reason}")]
+    /// The value has the wrong type or is out of range. Only its beginning is quoted, since a tiny
+    /// change to a long list can cause this.
+    #[error("Invalid value {value:.100} for configuration {name}: {reason}")]
     InvalidValue {
         /// The config's name.
         name: String,
@@ -360,8 +364,10 @@ pub(super) fn apply_change(
             retained.collect::<Vec<_>>().join(",").into()
         }
     };
-    if value.len() > MAX_VALUE_BYTES {
-        return Err(ConfigError::TooLong(name.to_owned()));
+    let is_inherited = def.topic.is_some() && def.broker.is_some();
+    let max_bytes = if is_inherited { MAX_INHERITED_VALUE_BYTES } else { MAX_VALUE_BYTES };
+    if value.len() > max_bytes {
+        return Err(ConfigError::TooLong(name.to_owned(), max_bytes));
     }
     let values = def.valid_values(name);
     if !values.accepts(&value) {
@@ -395,7 +401,8 @@ impl BrokerConfigs {
 /// The configs of a topic: its overrides, backed by the broker defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TopicConfigs {
-    overrides: ConfigMap,
+    /// Shared, since requests clone topics and these can be large.
+    overrides: Arc<ConfigMap>,
     broker: Arc<BrokerConfigs>,
     parsed: ParsedTopicConfigs,
 }
@@ -487,7 +494,8 @@ fn effective_value<'a>(
 
 impl TopicConfigs {
     /// Creates the configs of a topic with these overrides.
-    pub fn new(overrides: ConfigMap, broker: Arc<BrokerConfigs>) -> Self {
+    pub fn new(overrides: impl Into<Arc<ConfigMap>>, broker: Arc<BrokerConfigs>) -> Self {
+        let overrides = overrides.into();
         let parsed = ParsedTopicConfigs::parse(&overrides, &broker);
         Self { overrides, broker, parsed }
     }
@@ -523,7 +531,7 @@ impl TopicConfigs {
     pub fn alter(&mut self, name: &str, change: ConfigChange<'_>) -> Result<(), ConfigError> {
         let Some(def) = find_writable_def(name, change, |def| def.topic)? else { return Ok(()) };
         let value = self.value(def).0.into_owned();
-        apply_change(&mut self.overrides, def, name, &value, change)?;
+        apply_change(Arc::make_mut(&mut self.overrides), def, name, &value, change)?;
         self.parsed = ParsedTopicConfigs::parse(&self.overrides, &self.broker);
         Ok(())
     }
@@ -730,6 +738,21 @@ mod tests {
         }
         assert!(configs.alter("log.retention.hours", ConfigChange::Set("3000000000")).is_err());
         assert!(TopicConfigs::default().alter("retention.ms", ConfigChange::Set("0")).is_ok());
+    }
+
+    #[test]
+    fn long_values_are_neither_inherited_nor_copied_nor_quoted() {
+        let padded = ConfigChange::Set(&format!("{:65}", 1));
+        let result = BrokerConfigs::default().alter("log.retention.ms", padded);
+        assert!(matches!(result, Err(ConfigError::TooLong(_, 64))), "{result:?}");
+
+        let (mut configs, name) =
+            (TopicConfigs::default(), "leader.replication.throttled.replicas");
+        configs.alter(name, ConfigChange::Set(&["0:0"; 1_000].join(","))).unwrap();
+        assert!(std::ptr::eq(configs.clone().overrides(), configs.overrides()));
+        assert!(
+            configs.alter(name, ConfigChange::Append("x")).unwrap_err().to_string().len() < 500
+        );
     }
 
     #[test]

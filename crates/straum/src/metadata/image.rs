@@ -273,7 +273,7 @@ impl MetadataImage {
         self.default_group_settings = GroupConfigs::new(None, &self.broker_configs).settings();
         for (id, overrides) in &self.group_overrides.clone() {
             let overrides = GroupOverrides { settings: OnceLock::new(), ..overrides.clone() };
-            self.group_overrides.insert_mut(Arc::clone(id), overrides);
+            self.set_group_overrides(id, Some(overrides));
         }
         for topic in self.topics_by_name.clone().values() {
             let configs = topic.configs.clone().with_broker_defaults(&self.broker_configs);
@@ -467,6 +467,19 @@ mod tests {
             (name.to_string(), id.as_u128(), topic.partition_count(), configs.retention_ms())
         };
         image.topics_from("").map(summary).collect()
+    }
+
+    #[test]
+    fn group_configs_of_an_old_image_count_as_pinned_after_a_change_of_the_broker_configs() {
+        let mut engine = Engine::in_memory();
+        let mut image = load(&engine).unwrap();
+        let set = |register, json| WriteBatch::from_iter([set_register(register, json)]);
+        let group = format!("{GROUP_CONFIGS_PREFIX}g");
+        write(&mut engine, &mut image, &set(&group, br#"{"share.auto.offset.reset":"earliest"}"#));
+        let earlier = Arc::clone(&image);
+        write(&mut engine, &mut image, &set(BROKER_CONFIGS, br#"{"log.retention.ms":"5"}"#));
+        let is_pinned = |image: &MetadataImage| image.group_overrides["g"].pin.get().is_some();
+        assert!(is_pinned(&earlier) && !is_pinned(&image));
     }
 
     #[test]
