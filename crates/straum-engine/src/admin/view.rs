@@ -591,9 +591,9 @@ impl<'a> Catalog<'a> {
             let is_listed = self.ids.binary_search(&id).is_ok();
             // An older snapshot lists segments that have been merged and deleted since. An earlier
             // generation can stand in for a missing one, too, but only after a repair.
-            let other =
-                self.ids.iter().rfind(|other| other.0 == id.0).copied().filter(|_| !is_listed);
-            if let Some(merged) = other.map(|other| self.get(other)).transpose()?.flatten()
+            if !is_listed
+                && let Some(other) = self.ids.iter().rfind(|other| other.0 == id.0).copied()
+                && let Some(merged) = self.repaired_original(id.0)?.or(self.get(other)?)
                 && merged.trailer.end_position >= listed.sorted.trailer.end_position
                 && merged.trailer.end_position <= end
             {
@@ -611,8 +611,7 @@ impl<'a> Catalog<'a> {
             _ => 0,
         };
         while position < end {
-            let from = self.ids.partition_point(|(first, _)| *first < position);
-            let to = self.ids.partition_point(|(first, _)| *first <= position);
+            let Range { start: from, end: to } = self.generations(position);
             let next_start = self.ids.get(to).map_or(end, |(first, _)| end.min(*first));
             let mut part = Part::new(position..next_start, Source::Lost);
             let is_bucket = matches!(self.storage, Storage::Bucket(_));
@@ -620,7 +619,7 @@ impl<'a> Catalog<'a> {
                 snapshot.filter(|sorted| is_bucket && sorted.header.first_position == position)
             {
                 part = Part::from_segment(snapshot);
-            } else if is_bucket && let Some(original) = self.repaired_original(from..to)? {
+            } else if is_bucket && let Some(original) = self.repaired_original(position)? {
                 part = Part::from_segment(original);
             } else if from == to {
                 let name = self.storage.segment_name((position, 0));
@@ -645,9 +644,16 @@ impl<'a> Catalog<'a> {
         Ok(parts)
     }
 
-    /// Returns the generation among these `ids` that an interrupted repair has rewritten. The
-    /// rewrite lacks the rows of empty logs, and has start offsets from the end of the journal.
-    fn repaired_original(&mut self, mut indexes: Range<usize>) -> Result<Option<SortedSegment>> {
+    /// Returns the indexes of the `ids` that start at a position.
+    fn generations(&self, position: Position) -> Range<usize> {
+        let start = self.ids.partition_point(|(first, _)| *first < position);
+        start..self.ids.partition_point(|(first, _)| *first <= position)
+    }
+
+    /// Returns the segment at a position that an interrupted repair has rewritten. The rewrite
+    /// lacks the rows of empty logs, and has start offsets from the end of the journal.
+    fn repaired_original(&mut self, position: Position) -> Result<Option<SortedSegment>> {
+        let mut indexes = self.generations(position);
         let newest = indexes.next_back().map(|index| self.get(self.ids[index])).transpose()?;
         let Some(rewrite) = newest.flatten().filter(|sorted| sorted.trailer.is_incomplete) else {
             return Ok(None);
