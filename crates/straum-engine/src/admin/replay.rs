@@ -499,7 +499,9 @@ impl<'a> Replay<'a> {
 
     /// Restores the partition and the offsets that a lost entry may have given a log.
     fn prepare_log(&mut self, name: &str) {
-        self.ensure_partition(name);
+        if self.findings.has_losses() {
+            self.ensure_partition(name);
+        }
         if let Some(end) = self.unnamed_ends.remove(&log_name_crc(name)) {
             self.fill(name, end);
         }

@@ -167,6 +167,9 @@ impl View {
             catalog.check_newest_segment(&replay, sorted_end);
         }
         replay.reached = replay.reached.max(sorted_end);
+        if replay.is_degraded {
+            replay.state.logs.next_id += SKIPPED_LOG_IDS;
+        }
         replay.finish();
         catalog.check_later_segments(&replay.state, start.position)?;
 

@@ -171,11 +171,15 @@ impl View {
             rows.sort_by_key(|(_, row)| row.slot);
             for (position, row) in rows {
                 let (index, reader) = &mut readers[position];
-                let is_live = self
-                    .state
-                    .logs
-                    .get_by_slot(row.slot)
-                    .is_some_and(|(_, log)| log.id == row.summary.id);
+                let log = self.state.logs.get_by_slot(row.slot);
+                let name = log.filter(|(_, log)| log.id == row.summary.id).map(|(name, _)| name);
+                // A degraded replay can assign other ids than the logs had originally.
+                let is_live = name == Some(&row.name);
+                if let (Some(_), false, PartReader::Stored(reader, _)) = (name, is_live, &reader) {
+                    let file = self.storage.segment_name(segment_id(&reader.sorted));
+                    let damage = Damage::new(file, "contradicts the surviving entries");
+                    queue.push(*index, Item::Damage(damage, None))?;
+                }
                 let offsets = selection.get(&row.slot).filter(|_| is_live);
                 let has_offsets = offsets.is_some_and(|offsets| {
                     offsets.start < row.summary.next_offset && row.first_offset < offsets.end
@@ -221,6 +225,7 @@ fn verify_metadata(
 }
 
 struct Row {
+    name: String,
     slot: u32,
     first_offset: Offset,
     summary: LogSummary,
@@ -239,7 +244,8 @@ impl PartReader<'_> {
         Ok(match self {
             Self::Stored(reader, _) => {
                 let rows = reader.read_rows(block)?.into_iter();
-                rows.map(|(_, slot, log)| Row {
+                rows.map(|(name, slot, log)| Row {
+                    name,
                     slot,
                     first_offset: log.first_offset,
                     summary: log.summary,
@@ -250,9 +256,10 @@ impl PartReader<'_> {
             Self::Frozen(state) => {
                 let slots = block * SLOTS_PER_BLOCK..(block + 1) * SLOTS_PER_BLOCK;
                 let rows = slots.filter_map(|slot| {
-                    let (_, log) = state.logs.get_by_slot(slot)?;
+                    let (name, log) = state.logs.get_by_slot(slot)?;
                     let summary = log.frozen_summary(state.logs.epoch());
                     Some(Row {
+                        name: name.into(),
                         slot,
                         first_offset: log.first_offset_in_memory(),
                         summary,

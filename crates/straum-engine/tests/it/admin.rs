@@ -1881,6 +1881,32 @@ fn packed_payloads_survive_the_loss_of_the_only_snapshot() {
     assert!(corrupt.start(false).unwrap().contents() == journal.contents());
 }
 
+/// The replay is degraded after the first repair, and recreates the deleted topic.
+#[test]
+fn logs_do_not_swap_payloads_if_a_replay_shifts_their_ids() {
+    let (location, ..) = populate(true, 12, 0);
+    repair(&location);
+    let mut journal = location.start(false).unwrap();
+    journal.write(&[Command::DeleteTopic { register: "topic/t2" }]);
+    journal.write(&[Command::Append(Append::new(&topic_log(2, 0), b"p0 rejected"))]);
+    journal.append(&topic_log(1, 0), b"p0 first");
+    journal.append(&topic_log(1, 1), b"p0 second");
+    for _ in 0..150 {
+        journal.append_to_all_logs(1);
+        journal.wait_a_minute();
+    }
+    let (listed, mut files) = (journal.listed_segments(), location.files());
+    files.retain(|name, _| !name.starts_with("segment/") || listed.contains(name));
+    for (_, bytes) in files.iter_mut().filter(|(name, _)| listed.contains(name)) {
+        bytes.windows(8).rposition(|window| window == b"topic/t1").inspect(|pos| bytes[*pos] ^= 1);
+    }
+    let corrupt = Location::new(true, &files);
+
+    repair(&corrupt);
+
+    corrupt.start(false).unwrap().contents().assert_subset_of(&journal.contents());
+}
+
 #[test]
 fn entries_after_a_lost_one_are_used_as_evidence() {
     let lost = Command::SetRegister { name: "LOST", value: None };
