@@ -135,15 +135,19 @@ impl View {
         if !is_exact {
             drop(replay);
             replay = catalog.piece_together(format, snapshot, &mut parts, sorted_end)?;
-            // The rows that a copy or a repair writes before its snapshot need not cover all logs.
-            let newest = parts.last().and_then(Part::segment).filter(|_| replay.end != start);
-            if newest
-                .is_some_and(|it| it.trailer.is_incomplete || is_rolled_back && !it.has_snapshot())
-            {
-                replay.findings.has_unknown_losses = true;
-                replay.findings.may_lack_compacted_records = true;
-            }
+            let is_snapshot = replay.end == start;
             catalog.replay(&mut replay)?;
+            // The rows that a copy or a repair writes before its snapshot need not cover all logs,
+            // and the anchors of its lost segments do not show what those held.
+            let may_lack_logs = match parts.last().and_then(Part::segment) {
+                None => replay.first_gap == Some(0),
+                Some(newest) if newest.trailer.is_incomplete => !is_snapshot,
+                Some(newest) => {
+                    !newest.has_snapshot() && (!replay.has_commands || replay.first_fork.is_some())
+                }
+            };
+            replay.findings.has_unknown_losses |= may_lack_logs;
+            replay.findings.may_lack_compacted_records = may_lack_logs;
         } else if replay.end == start && start.position > 0 {
             catalog.check_last_entry(&mut replay)?;
         }

@@ -345,7 +345,7 @@ fn campaign_on_backups() {
                 let is_complete = copy(&source, &backup).is_ok();
                 let current = journal.contents();
                 let versions = [&current, if is_complete { &current } else { &previous }];
-                for (removed, truncated) in [(0, 1), (0, 2), (1, 0), (1, 1), (2, 0)] {
+                for (removed, truncated) in (1..16).map(|case| (case / 4, case % 4)) {
                     println!("seed {seed}, run {run}, {writes} writes: {removed}, {truncated}");
                     let mut files = without_newest_segments(&backup, removed).files();
                     let segments = files.iter_mut().filter(|it| it.0.starts_with("segment/"));
