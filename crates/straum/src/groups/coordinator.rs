@@ -51,6 +51,7 @@ struct ShardState {
     loading: Option<(RegisterVersion, String)>,
     /// The membership writes in flight, oldest first, each with the responses that wait for it.
     writes: VecDeque<Vec<oneshot::Sender<bool>>>,
+    proposed_parts: multipart_values::ProposedParts,
 }
 
 /// The group coordinator. It does no I/O: the caller proposes its writes and reports the results.
@@ -196,11 +197,15 @@ impl GroupCoordinator {
         let batches = self.groups.take_unsaved().into_iter().map(|(shard, changes)| {
             let state = &mut self.shards[shard.index()];
             let Some(loaded) = state.loaded else { unreachable!("{shard:?} is not loaded") };
+            if state.writes.is_empty() {
+                state.proposed_parts.clear();
+            }
             state.writes.push_back(Vec::new());
             let mut batch = WriteBatch::default();
             loaded.fence(&mut batch);
             for (name, value) in changes {
-                multipart_values::push_write_commands(&mut batch, engine, &name, value.as_deref());
+                let (proposed, value) = (&mut state.proposed_parts, value.as_deref());
+                multipart_values::push_write_commands(&mut batch, engine, proposed, &name, value);
             }
             (shard, batch)
         });

@@ -1,8 +1,7 @@
-//! Values that may exceed the size limit of a register, and are split across several registers. If
-//! a value changes while an earlier change is still in flight, an orphaned part may remain. It is
-//! never read.
+//! Values that may exceed the size limit of a register, and are split across several registers.
 
 use std::borrow::Cow;
+use std::collections::HashMap;
 
 use straum_engine::{Command, Engine, MAX_VALUE_BYTES, WriteBatch};
 
@@ -19,17 +18,25 @@ fn split_value(value: &[u8]) -> impl Iterator<Item = &[u8]> {
     (0..=value.len() / MAX_VALUE_BYTES).map(move |part| &value[end(part)..end(part + 1)])
 }
 
+/// The number of parts of the values whose last proposed version has several, by name. The engine
+/// may not have applied that version yet.
+pub(super) type ProposedParts = HashMap<String, usize>;
+
 /// Adds the commands that write a value, or delete it if `value` is `None`.
 pub(super) fn push_write_commands(
     batch: &mut WriteBatch,
     engine: &Engine,
+    proposed: &mut ProposedParts,
     name: &str,
     value: Option<&[u8]>,
 ) {
     let parts: Vec<_> = value.into_iter().flat_map(split_value).collect();
     let part_count = parts.len().max(1);
-    let stale_parts =
-        (part_count..).take_while(|part| engine.register(&part_register(name, *part)).is_some());
+    let previous_count = proposed.remove(name).unwrap_or(0);
+    proposed.extend((part_count > 1).then(|| (name.to_owned(), part_count)));
+    let stale_parts = (part_count..).take_while(|part| {
+        *part < previous_count || engine.register(&part_register(name, *part)).is_some()
+    });
     for part in (0..part_count).chain(stale_parts) {
         batch.push(&Command::SetRegister {
             name: &part_register(name, part),
@@ -69,7 +76,7 @@ mod tests {
 
     fn write(engine: &mut Engine, name: &str, value: Option<&[u8]>) {
         let mut batch = WriteBatch::default();
-        push_write_commands(&mut batch, engine, name, value);
+        push_write_commands(&mut batch, engine, &mut ProposedParts::new(), name, value);
         engine.write(&batch).unwrap();
     }
 
@@ -88,6 +95,16 @@ mod tests {
         write(&mut engine, "member/a", Some(&vec![0; 2 * MAX_VALUE_BYTES]));
         write(&mut engine, "member/a", None);
         assert_eq!(engine.registers("").count(), 1);
+    }
+
+    #[test]
+    fn parts_that_are_still_in_flight_are_deleted() {
+        let (mut engine, (mut batch, mut proposed)) = (Engine::in_memory(), Default::default());
+        for value in [Some(&vec![0; 2 * MAX_VALUE_BYTES][..]), None] {
+            push_write_commands(&mut batch, &engine, &mut proposed, "a", value);
+        }
+        engine.write(&batch).unwrap();
+        assert_eq!((engine.registers("").count(), proposed.len()), (0, 0));
     }
 
     #[test]
