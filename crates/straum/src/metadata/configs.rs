@@ -503,7 +503,11 @@ impl TopicConfigs {
     /// Returns the same overrides with different broker defaults.
     #[must_use]
     pub fn with_broker_defaults(self, broker: &Arc<BrokerConfigs>) -> Self {
-        if self.broker == *broker { self } else { Self::new(self.overrides, Arc::clone(broker)) }
+        if Arc::ptr_eq(&self.broker, broker) {
+            self
+        } else {
+            Self::new(self.overrides, Arc::clone(broker))
+        }
     }
 
     /// Returns the broker configs, which apply unless the topic overrides them.
@@ -753,6 +757,15 @@ mod tests {
         assert!(
             configs.alter(name, ConfigChange::Append("x")).unwrap_err().to_string().len() < 500
         );
+    }
+
+    #[test]
+    fn topics_do_not_keep_replaced_broker_configs_alive() {
+        let broker = Arc::default();
+        assert!(Arc::ptr_eq(
+            &TopicConfigs::default().with_broker_defaults(&broker).broker,
+            &broker
+        ));
     }
 
     #[test]
