@@ -95,6 +95,7 @@ fn plan_changes<'a>(
         let names: BTreeSet<_> = user_names(request).collect();
         return (batch, names.into_iter().map(|name| (name, Err(to_api_error(error)))).collect());
     }
+    image.require_no_revocation(&mut batch);
     let users = image.users();
     let deletions = request.deletions.iter().map(|deletion| validate_deletion(users, deletion));
     let upsertions = request
@@ -125,7 +126,10 @@ fn plan_changes<'a>(
                     credential.user_id = users.user_id(name).unwrap_or_else(|| fastrand::u64(1..));
                     batch.push(&registers::set_register(&register, &credential.encode()));
                 }
-                None => batch.push(&registers::delete_register(&register)),
+                None => batch.extend([
+                    registers::delete_register(&register),
+                    registers::set_register(registers::REVOCATIONS, b""),
+                ]),
             }
         });
         results.push((name, result));

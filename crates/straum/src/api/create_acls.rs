@@ -27,13 +27,12 @@ pub(crate) async fn handle(
         .iter()
         .map(|creation| authorized.clone().and_then(|()| parse_binding(creation)));
     let bindings: Vec<_> = bindings.collect();
-    // Creating a binding is idempotent and depends on no other state, so the write is
-    // unconditional.
     let mut results = Vec::new();
     for bindings in bindings.chunks(MAX_CHANGES_PER_WRITE) {
         let audits: Vec<_> = bindings.iter().flatten().map(|it| audit_binding(&call, it)).collect();
-        let created = admin.propose(|_| {
+        let created = admin.propose(|image| {
             let mut batch = size_limited_write_batch();
+            image.require_no_revocation(&mut batch);
             for binding in bindings.iter().flatten() {
                 batch.push(&registers::set_register(&acls::register_name(binding), b""));
             }

@@ -70,6 +70,9 @@ pub(crate) async fn handle(
             );
             return Err((ResponseError::InvalidRequest, reason));
         }
+        if !deleted.is_empty() {
+            batch.push(&registers::set_register(registers::REVOCATIONS, b""));
+        }
         audits.extend(deleted.into_iter().map(|binding| audit_binding(&call, binding)));
         Ok((batch, results))
     });

@@ -12,7 +12,7 @@ use straum_engine::{Command, Outcome, RequestToken, StateSize, TransactionGrowth
 
 use crate::broker::handle::BrokerError;
 use crate::broker::{Broker, CompletionCallback, JournalBackend, WriteError, WriteResult};
-use crate::metadata::registers::{ACL_PREFIX, QUOTA_PREFIX, QUOTAS_VERSION};
+use crate::metadata::registers::{ACL_PREFIX, QUOTA_PREFIX, QUOTAS_VERSION, REVOCATIONS};
 
 /// The last eighth of the limit is a reserve, which senders can use only in rations.
 const RESERVE_DIVISOR: u64 = 8;
@@ -192,8 +192,9 @@ impl Broker {
         if temporary.item_count > MAX_TRANSACTION_ITEMS {
             return Err(WriteError::TransactionTooLarge);
         }
-        let growth = |command: Command<'_>| {
-            engine.growth_bytes(&command) + self.image.growth_bytes(engine, &command)
+        let growth = |command: Command<'_>| match command {
+            Command::SetRegister { name: REVOCATIONS, .. } => 0, // A deletion must not fail.
+            _ => engine.growth_bytes(&command) + self.image.growth_bytes(engine, &command),
         };
         let lasting_bytes: u64 = batch.commands().map(growth).sum();
         let growth_bytes = lasting_bytes + temporary.bytes;

@@ -20,8 +20,8 @@ use crate::metadata::credentials::ScramUsers;
 use crate::metadata::group_configs::{GroupConfigs, GroupSettings};
 use crate::metadata::registers::{
     ACL_PREFIX, ACLS_ENFORCED, BROKER_CONFIGS, CLUSTER_ID, CLUSTER_VERSION, FAKE_CREDENTIAL_SECRET,
-    GROUP_CONFIGS_PREFIX, QUOTA_PREFIX, QUOTAS_VERSION, STATIC_BROKER_CONFIGS, TOPIC_PREFIX,
-    USER_PREFIX, UnreadableRegister,
+    GROUP_CONFIGS_PREFIX, QUOTA_PREFIX, QUOTAS_VERSION, REVOCATIONS, STATIC_BROKER_CONFIGS,
+    TOPIC_PREFIX, USER_PREFIX, UnreadableRegister,
 };
 use crate::metadata::shards::{SHARD_COUNT, Shard, ShardOwner};
 use crate::metadata::topics::{self, INTERNAL_TOPICS, MAX_TOTAL_PARTITIONS, Topic};
@@ -77,6 +77,7 @@ pub struct MetadataImage {
     default_group_settings: GroupSettings,
     acls: Acls,
     users: ScramUsers,
+    revocations_version: RegisterVersion,
     client_quotas: ClientQuotas,
     shards: Arc<[ShardOwner; SHARD_COUNT]>,
 }
@@ -104,6 +105,7 @@ impl MetadataImage {
             default_group_settings: GroupConfigs::new(None, &BrokerConfigs::default()).settings(),
             acls: Acls::new(acl_options),
             users: ScramUsers::default(),
+            revocations_version: 0,
             client_quotas: ClientQuotas::default(),
             shards: Arc::new([ShardOwner::default(); SHARD_COUNT]),
         });
@@ -175,6 +177,8 @@ impl MetadataImage {
             };
             let overrides = stored.map(decode).transpose().map_err(unreadable)?;
             Arc::make_mut(image).set_group_overrides(id, overrides);
+        } else if register == REVOCATIONS {
+            Arc::make_mut(image).revocations_version = stored.map_or(0, |(version, _)| version);
         } else if register == CLUSTER_ID {
             Arc::make_mut(image).cluster_id = value.map(|id| String::from_utf8_lossy(id).into());
         } else if register == CLUSTER_VERSION {
@@ -366,6 +370,12 @@ impl MetadataImage {
         let version = self.group_overrides.get(group).map_or(0, |overrides| overrides.version);
         self.require_broker_configs(batch);
         batch.require_version(&format!("{GROUP_CONFIGS_PREFIX}{group}"), version);
+    }
+
+    /// Makes a write batch fail if an ACL or a credential has been deleted since this image. A
+    /// creation that a paused broker completes late could otherwise undo that deletion.
+    pub fn require_no_revocation(&self, batch: &mut WriteBatch) {
+        batch.require_version(REVOCATIONS, self.revocations_version);
     }
 
     /// Returns the ids of the groups that override a config, in order.

@@ -53,6 +53,9 @@ pub const QUOTA_PREFIX: &str = "quota/";
 /// An empty register that every change of client quotas rewrites.
 pub const QUOTAS_VERSION: &str = "quotas";
 
+/// An empty register that every deletion of an ACL or a credential rewrites.
+pub const REVOCATIONS: &str = "revocations";
+
 /// The prefix of broker registrations. Each rewrite is a heartbeat.
 pub const BROKER_PREFIX: &str = "broker/";
 

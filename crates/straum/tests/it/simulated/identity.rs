@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kafka_protocol::messages::DescribeConfigsRequest;
+use kafka_protocol::messages::create_acls_request::AclCreation;
+use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
+use kafka_protocol::messages::{CreateAclsRequest, DeleteAclsRequest};
 use straum::broker::{Broker, BrokerOptions};
 use straum::metadata::acls::AclOptions;
 
@@ -178,4 +181,39 @@ fn one_of_several_simultaneous_duplicates_survives() {
     }
     simulation.advance(Duration::from_secs(20));
     assert_eq!(take_exits(&mut simulation).len(), 2);
+}
+
+#[test]
+fn write_that_outlasts_an_outage_does_not_restore_a_deleted_acl() {
+    let mut simulation = empty_simulation();
+    for port in [1, 2] {
+        let acl_options = AclOptions { allows_if_no_acl_found: true, ..AclOptions::default() };
+        let options = BrokerOptions { enforce_acls: true, acl_options, ..BrokerOptions::default() };
+        start(&mut simulation, port, &[port], options);
+    }
+    simulation.advance(Duration::from_secs(5));
+    let grant = AclCreation::default()
+        .with_resource_type(2)
+        .with_resource_name("t".into())
+        .with_principal("User:bob".into())
+        .with_host("*".into())
+        .with_operation(3)
+        .with_permission_type(3);
+    let grant = CreateAclsRequest::default().with_creations(vec![grant]);
+    let any = DeleteAclsFilter::default()
+        .with_resource_type_filter(1)
+        .with_resource_name_filter(None)
+        .with_principal_filter(None)
+        .with_host_filter(None)
+        .with_operation(1)
+        .with_permission_type(1);
+    simulation.set_store_read_only(1, true);
+    simulation.call(1, grant.clone(), 2);
+    assert_eq!(simulation.call(2, grant, 2).unwrap().results[0].error_code, 0);
+    simulation.call(2, DeleteAclsRequest::default().with_filters(vec![any]), 2);
+
+    simulation.set_store_read_only(1, false);
+    simulation.advance(Duration::from_secs(20));
+
+    assert_eq!(simulation.read_broker_state(2, |it| it.engine().registers("acl/").count()), 0);
 }
