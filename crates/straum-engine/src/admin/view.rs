@@ -388,11 +388,8 @@ impl<'a> Catalog<'a> {
         if !self.is_incomplete(self.ids.len() - 1)? {
             return Ok(false);
         }
-        let (later, mut has_commands) = (self.sorted_end()?..Position::MAX, false);
-        read_entries(self.storage, self.listing, self.journal_id, later, &mut |item| {
-            has_commands |= matches!(item, JournalItem::Entry(_, entry, _) if !is_anchor(&entry));
-            Ok(())
-        })?;
+        let end = self.sorted_end()?;
+        let has_commands = self.has_commands_from(end)?;
         // In a bucket, a copy may already have merged such a segment into a later generation.
         while !has_commands
             && let Some((first, _)) = self.ids.last().copied()
@@ -423,15 +420,23 @@ impl<'a> Catalog<'a> {
         Ok(())
     }
 
-    /// An unreadable segment counts like the one before it, unless its key shows that a broker
-    /// uploaded it.
+    /// An unreadable segment counts like the one before it, unless a broker has written since.
     fn is_incomplete(&mut self, index: usize) -> Result<bool> {
-        let is_uploaded = matches!(self.storage, Storage::Bucket(_)) && self.ids[index].1 == 0;
-        let sorted = match self.get(self.ids[index])? {
-            None if !is_uploaded => self.get(self.ids[index.saturating_sub(1)])?,
-            sorted => sorted,
-        };
-        Ok(sorted.is_some_and(|sorted| sorted.trailer.is_incomplete))
+        if let Some(sorted) = self.get(self.ids[index])? {
+            return Ok(sorted.trailer.is_incomplete);
+        }
+        let previous = self.get(self.ids[index.saturating_sub(1)])?;
+        Ok(previous.is_some_and(|sorted| sorted.trailer.is_incomplete)
+            && !self.has_commands_from(self.ids[index].0)?)
+    }
+
+    fn has_commands_from(&self, start: Position) -> Result<bool> {
+        let (later, mut has_commands) = (start..Position::MAX, false);
+        read_entries(self.storage, self.listing, self.journal_id, later, &mut |item| {
+            has_commands |= matches!(item, JournalItem::Entry(_, entry, _) if !is_anchor(&entry));
+            Ok(())
+        })?;
+        Ok(has_commands)
     }
 
     /// Returns whether a copy or a repair wrote a segment from `start` on. No entry has its
