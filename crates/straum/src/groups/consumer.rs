@@ -136,7 +136,7 @@ impl ConsumerGroup {
         let may_own = |lost: &PartitionSet| {
             owned.clone().is_none_or(|mut owned| owned.any(|partition| lost.contains(partition)))
         };
-        let has_changed = self.reconcile(id, may_own, now_ms)?;
+        let has_changed = self.reconcile(id, may_own, allowance, now_ms)?;
         let state = &self.members.get(id).ok_or(UNKNOWN_MEMBER)?.state;
         // Resend the assignment to a member that reports its partitions: an earlier response may
         // have been lost.
@@ -294,6 +294,7 @@ impl ConsumerGroup {
         &mut self,
         id: &StrBytes,
         may_own: impl Fn(&PartitionSet) -> bool,
+        allowance: Allowance,
         now_ms: u64,
     ) -> Result<bool, StaticApiError> {
         let member = self.members.get(id).ok_or(UNKNOWN_MEMBER)?;
@@ -308,7 +309,7 @@ impl ConsumerGroup {
         }
         let held = self.held_by_others(member);
         let member = self.members.get_mut(id).ok_or(UNKNOWN_MEMBER)?;
-        Ok(member.reconcile(self.epoch, may_own, &held, now_ms))
+        Ok(member.reconcile(self.epoch, may_own, &held, allowance, now_ms))
     }
 
     /// Returns the partitions of a member's target assignment that it cannot have yet.

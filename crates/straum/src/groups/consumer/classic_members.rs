@@ -114,7 +114,7 @@ impl ConsumerGroup {
         self.upsert_member(info, is_joining, now_ms);
         self.update_target(image, allowance, now_ms);
         let may_own = |lost: &PartitionSet| !lost.split(&owned.resolve(image)).0.is_empty();
-        self.reconcile(&id, may_own, now_ms).map_err(|(error, _)| error)?;
+        self.reconcile(&id, may_own, allowance, now_ms).map_err(|(error, _)| error)?;
         let epoch = self.members.get(&id).map_or(0, |member| member.state.epoch);
         Ok(JoinGroupResponse::default()
             .with_generation_id(epoch)

@@ -3,7 +3,7 @@
 use bytes::BufMut;
 
 use crate::groups::member::{Member, MemberInfo, MemberState};
-use crate::groups::memory::allocated_bytes;
+use crate::groups::memory::{Allowance, Growth, allocated_bytes};
 use crate::groups::partitions::{PartitionRange, PartitionSet};
 use crate::groups::stored::{Reader, put_partitions};
 use crate::groups::work::PlanError;
@@ -109,6 +109,7 @@ impl ConsumerMember {
         epoch: i32,
         may_own: impl Fn(&PartitionSet) -> bool,
         held_by_others: &PartitionSet,
+        allowance: Allowance,
         now_ms: u64,
     ) -> bool {
         let deadline_ms = now_ms + self.info().rebalance_timeout_ms;
@@ -126,7 +127,13 @@ impl ConsumerMember {
         (state.pending_revocation, state.revocation_deadline_ms) = (PartitionSet::default(), None);
         let (_, missing) = state.target.split(&state.assigned);
         let (withheld, free) = missing.split(held_by_others);
+        let old_bytes = state.memory_bytes();
         state.assigned.extend(&free, epoch);
+        if !allowance.admits(old_bytes, state.memory_bytes(), Growth::ExistingMember) {
+            // Ranges of one epoch merge. An offset commit in flight then has to be retried.
+            let all = std::mem::take(&mut state.assigned);
+            state.assigned.extend(&all, epoch);
+        }
         state.has_target = withheld.is_empty();
         if state.epoch != epoch {
             state.previous_epoch = std::mem::replace(&mut state.epoch, epoch);

@@ -217,8 +217,14 @@ impl ConsumerGroup {
         let member_count = self.members.len();
         let splits = if member_count == self.target.member_count { 0 } else { member_count };
         let old_ranges = self.target.ranges + splits;
-        if !allowance.admits(old_ranges * RANGE_BYTES, ranges * RANGE_BYTES, Growth::ExistingMember)
-        {
+        // Dropped topics make no room for new ones, since members can be slow to revoke them.
+        let added = plan.topics.iter().filter(|id| self.target.topics.binary_search(id).is_err());
+        let new_ranges = (self.target.ranges + added.count()).max(ranges);
+        if !allowance.admits(
+            old_ranges * RANGE_BYTES,
+            new_ranges * RANGE_BYTES,
+            Growth::ExistingMember,
+        ) {
             return Err("the group's assignment exceeds the memory limit");
         }
         let mut has_changed = is_stale;

@@ -55,7 +55,7 @@ impl Fixture {
             topics::push_upsert_command(
                 &mut batch,
                 &name,
-                Uuid::new_v4(),
+                self.image.topic(&name).map_or_else(Uuid::new_v4, |topic| topic.id),
                 partitions,
                 &configs,
                 &topics::ReplicaPlacement::default(),
@@ -302,6 +302,22 @@ fn new_topics_do_not_take_groups_beyond_their_share() {
         fixture.create_topics(&format!("p{round}-"), 1, 1);
         for (last, name) in &mut members {
             *last = fixture.heartbeat((name, "m", last.member_epoch), "p.*", 0).unwrap();
+        }
+    }
+    fixture.host = "/10.0.0.2";
+    fixture.heartbeat(("other", "m", 0), "orders0", 0).unwrap();
+}
+
+#[test]
+fn new_partitions_do_not_take_groups_beyond_their_share() {
+    let mut fixture = Fixture::new(128 << 10);
+    let mut epochs = vec![2; fixture.fill("g", 0)];
+    for partitions in 51..90 {
+        fixture.create_topics("orders", 1, partitions);
+        for (number, epoch) in epochs.iter_mut().enumerate() {
+            let response = fixture.heartbeat((&format!("g{number}"), "m", *epoch), "orders0", 0);
+            *epoch = response.as_ref().unwrap().member_epoch;
+            assert_eq!(assigned_count(&response.unwrap()), partitions as usize);
         }
     }
     fixture.host = "/10.0.0.2";
