@@ -31,6 +31,8 @@ pub(crate) async fn handle(
     for bindings in bindings.chunks(MAX_CHANGES_PER_WRITE) {
         let audits: Vec<_> = bindings.iter().flatten().map(|it| audit_binding(&call, it)).collect();
         let created = admin.propose(|image| {
+            authorized.clone()?;
+            authorize_acl_request(&call.context.authorizer(image))?; // A retry follows a revocation.
             let mut batch = size_limited_write_batch();
             image.require_no_revocation(&mut batch);
             for binding in bindings.iter().flatten() {

@@ -70,9 +70,8 @@ pub(crate) async fn handle(
             );
             return Err((ResponseError::InvalidRequest, reason));
         }
-        if !deleted.is_empty() {
-            batch.push(&registers::set_register(registers::REVOCATIONS, b""));
-        }
+        // Even without a match, since a matching creation may be stuck at another broker.
+        batch.push(&registers::set_register(registers::REVOCATIONS, b""));
         audits.extend(deleted.into_iter().map(|binding| audit_binding(&call, binding)));
         Ok((batch, results))
     });

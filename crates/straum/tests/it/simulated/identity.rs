@@ -184,7 +184,7 @@ fn one_of_several_simultaneous_duplicates_survives() {
 }
 
 #[test]
-fn write_that_outlasts_an_outage_does_not_restore_a_deleted_acl() {
+fn write_that_outlasts_an_outage_does_not_undo_a_deletion_of_acls() {
     let mut simulation = empty_simulation();
     for port in [1, 2] {
         let acl_options = AclOptions { allows_if_no_acl_found: true, ..AclOptions::default() };
@@ -209,11 +209,11 @@ fn write_that_outlasts_an_outage_does_not_restore_a_deleted_acl() {
         .with_permission_type(1);
     simulation.set_store_read_only(1, true);
     simulation.call(1, grant.clone(), 2);
-    assert_eq!(simulation.call(2, grant, 2).unwrap().results[0].error_code, 0);
     simulation.call(2, DeleteAclsRequest::default().with_filters(vec![any]), 2);
 
     simulation.set_store_read_only(1, false);
     simulation.advance(Duration::from_secs(20));
 
     assert_eq!(simulation.read_broker_state(2, |it| it.engine().registers("acl/").count()), 0);
+    assert_eq!(simulation.call(1, grant, 2).unwrap().results[0].error_code, 0);
 }
