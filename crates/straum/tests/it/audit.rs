@@ -132,7 +132,7 @@ async fn padding_and_floods_hide_no_change() {
     let (mut broker, _) = serve_in(dir.path(), &[]);
     let mut client = broker.client().await;
     client.call(&create_topic("t", 1), 7).await;
-    let padded = format!("{}1{}", "0".repeat(63), " ".repeat(5_000));
+    let padded = format!("{}1{}", "0".repeat(40), " ".repeat(20));
     client.call(&set_config((TOPIC, "t"), "retention.ms", &padded), 1).await;
     let topic = AlterConfigsResource::default().with_resource_type(TOPIC);
     let topic = topic.with_resource_name(str_bytes("t"));

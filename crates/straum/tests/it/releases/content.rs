@@ -8,7 +8,7 @@ use bytes::Bytes;
 use kafka_protocol::messages::create_acls_request::AclCreation;
 use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
 use kafka_protocol::messages::{
-    ConsumerGroupDescribeRequest, CreateAclsRequest, DescribeAclsRequest,
+    ConsumerGroupDescribeRequest, CreateAclsRequest, DeleteAclsRequest, DescribeAclsRequest,
     DescribeClientQuotasRequest, DescribeGroupsRequest, DescribeTransactionsRequest,
     HeartbeatRequest, InitProducerIdResponse, ShareGroupDescribeRequest, SyncGroupRequest,
     TransactionalId,
@@ -113,6 +113,7 @@ async fn write_metadata(server: &ServerState, client: &mut Client) {
             .with_permission_type(permission)
     });
     client.call(&CreateAclsRequest::default().with_creations(acls.collect()), 3).await;
+    client.call(&DeleteAclsRequest::default(), 3).await;
 }
 
 async fn check_configs(server: &ServerState, client: &mut Client) {
