@@ -24,6 +24,10 @@ pub(super) const MAX_TIMEOUT_MS: i32 = 25_000;
 /// expect no error.
 const MIN_TIMEOUT_MS: i32 = 5_000;
 
+/// A conflict that takes longer than this to arrive is not retried. The client may meanwhile have
+/// made the change at another broker, and then undone it.
+const MAX_RETRIED_ATTEMPT: Duration = Duration::from_secs(3);
+
 /// The maximum number of changes in flight per request.
 const MAX_CONCURRENT_CHANGES: usize = 2_000;
 
@@ -111,6 +115,7 @@ impl<'a> AdminOperation<'a> {
             if batch.is_empty() {
                 return Ok((value, Vec::new()));
             }
+            let retry_deadline = self.deadline.min(Instant::now() + MAX_RETRIED_ATTEMPT);
             match broker.propose(batch).await {
                 Ok(outcomes) if outcomes == [Outcome::TooManyPartitions] => {
                     return Err(partition_limit_error());
@@ -118,7 +123,8 @@ impl<'a> AdminOperation<'a> {
                 Ok(outcomes) => return Ok((value, outcomes)),
                 // The operation keeps its first image while it retries.
                 Err(WriteError::Conflict)
-                    if Instant::now() < self.deadline
+                    if Instant::now() < retry_deadline
+                        && !self.call.context.producer_history.disconnected.initialized()
                         && self.call.server.limits.memory.check_may_wait().is_ok() =>
                 {
                     image = broker.image();

@@ -95,7 +95,9 @@ fn plan_changes<'a>(
         let names: BTreeSet<_> = user_names(request).collect();
         return (batch, names.into_iter().map(|name| (name, Err(to_api_error(error)))).collect());
     }
-    image.require_no_revocation(&mut batch);
+    if !request.upsertions.is_empty() {
+        image.require_no_revocation(&mut batch);
+    }
     let users = image.users();
     let deletions = request.deletions.iter().map(|deletion| validate_deletion(users, deletion));
     let upsertions = request

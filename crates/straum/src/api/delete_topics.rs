@@ -36,8 +36,9 @@ pub(crate) async fn handle(
         deletions.push(move || async move {
             let charge = quota.for_topic();
             let audit = start_audit(call, admin.image(), topic);
-            let deleted =
-                admin.propose(|image| Ok(plan_deletion(call, image, topic, &charge))).await;
+            let deleted = admin
+                .propose(|image| Ok(plan_deletion(call, admin.image(), image, topic, &charge)))
+                .await;
             let result = deleted.unwrap_or_else(|(error, _)| error_result(topic, error));
             audit.finish(result.error_code);
             result
@@ -70,6 +71,7 @@ fn error_result(topic: &DeleteTopicState, error: ResponseError) -> DeletableTopi
 /// error, the write batch is empty.
 fn plan_deletion(
     call: &ApiCall,
+    first_image: &MetadataImage,
     image: &MetadataImage,
     requested: &DeleteTopicState,
     charge: &impl Fn(u32) -> Result<(), ApiError>,
@@ -94,6 +96,10 @@ fn plan_deletion(
             Err(ResponseError::TopicAuthorizationFailed)
         }
         Err(_) if may_describe && !authorizer.topic_exists(name) => {
+            Err(ResponseError::UnknownTopicOrPartition)
+        }
+        // It has been deleted and recreated since the request arrived.
+        Ok(topic) if first_image.topic_by_id(topic.id).is_none() => {
             Err(ResponseError::UnknownTopicOrPartition)
         }
         Ok(topic) => charge(topic.partition_count()).map(|()| topic).map_err(|(error, _)| error),

@@ -12,6 +12,7 @@ use straum::broker::{Broker, BrokerOptions};
 use straum::metadata::acls::AclOptions;
 
 use super::Simulation;
+use super::requests::{create_topic, delete_topic};
 use crate::common::str_bytes;
 use crate::configs::{BROKER, alter_config_request};
 
@@ -216,4 +217,23 @@ fn write_that_outlasts_an_outage_does_not_undo_a_deletion_of_acls() {
 
     assert_eq!(simulation.read_broker_state(2, |it| it.engine().registers("acl/").count()), 0);
     assert_eq!(simulation.call(1, grant, 2).unwrap().results[0].error_code, 0);
+}
+
+#[test]
+fn delayed_deletion_spares_a_recreated_topic() {
+    let mut simulation = empty_simulation();
+    let (slow, fast) = (simulation.start_broker(), simulation.start_broker());
+    simulation.call(slow, create_topic("again", 1), 7);
+    simulation.set_store_read_only(slow, true);
+    let mut client = simulation.client(slow);
+    let delayed =
+        simulation.runtime.spawn(async move { client.call(&delete_topic("again"), 5).await });
+    simulation.advance(Duration::from_millis(200));
+    simulation.call(fast, delete_topic("again"), 5);
+    simulation.call(fast, create_topic("again", 1), 7);
+
+    simulation.set_store_read_only(slow, false);
+    simulation.wait_for(delayed).unwrap();
+
+    assert!(simulation.read_broker_state(fast, |broker| broker.image().topic("again").is_some()));
 }
