@@ -424,7 +424,9 @@ impl Group for ConsumerGroup {
     }
 
     fn memory_bytes(&self) -> usize {
-        self.members.memory_bytes() + allocated_bytes(size_of_val(&*self.target.topics))
+        self.members.memory_bytes()
+            + allocated_bytes(size_of_val(&*self.target.topics))
+            + self.unassigned_bytes()
     }
 
     fn register_bytes(&self) -> usize {

@@ -123,6 +123,15 @@ impl ConsumerGroup {
         work
     }
 
+    /// Returns the memory of the ranges of departed members, which the next target gets regardless.
+    pub(super) fn unassigned_bytes(&self) -> usize {
+        if !self.target.is_pending() {
+            return 0;
+        }
+        let assigned = self.members.iter().map(|member| member.state.target.ranges().len()).sum();
+        self.target.ranges.saturating_sub(assigned) * 3 * size_of::<PartitionRange>()
+    }
+
     /// Returns whether the group waits for the background assignor.
     pub(in crate::groups) fn is_queued(&self) -> bool {
         self.target.phase == Phase::Queued
