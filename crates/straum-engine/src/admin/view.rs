@@ -388,21 +388,22 @@ impl<'a> Catalog<'a> {
         if !self.is_incomplete(self.ids.len() - 1)? {
             return Ok(false);
         }
-        let end = self.sorted_end()?;
-        let has_commands = self.has_commands_from(end)?;
+        let (count, mut checked_from) = (self.ids.len(), Position::MAX);
         // In a bucket, a copy may already have merged such a segment into a later generation.
-        while !has_commands
-            && let Some((first, _)) = self.ids.last().copied()
-            && let index = self.ids.partition_point(|(other, _)| *other < first)
-            && let last = self.ids.len() - 1
-            && (self.is_incomplete(last)?
-                || matches!(self.storage, Storage::Bucket(_)) && self.is_incomplete(index)?)
+        while let Some((first, _)) = self.ids.last().copied()
+            && let Range { start, end } = self.generations(first)
+            && (self.is_incomplete(end - 1)?
+                || matches!(self.storage, Storage::Bucket(_)) && self.is_incomplete(start)?)
+            && let from = self.sorted_end()?.min(checked_from)
+            && !self.has_commands(from..checked_from)?
         {
             self.ids.pop();
+            checked_from = from;
         }
-        let problem = if has_commands { "is not followed by a snapshot" } else { INTERRUPTED };
+        let is_omitted = self.ids.len() < count;
+        let problem = if is_omitted { INTERRUPTED } else { "is not followed by a snapshot" };
         self.damage.push(Damage::new(self.storage.segment_name(id), problem));
-        Ok(!has_commands)
+        Ok(is_omitted)
     }
 
     /// Omits what a repair has written from `start` on in place of later segments that still exist.
@@ -427,12 +428,12 @@ impl<'a> Catalog<'a> {
         }
         let previous = self.get(self.ids[index.saturating_sub(1)])?;
         Ok(previous.is_some_and(|sorted| sorted.trailer.is_incomplete)
-            && !self.has_commands_from(self.ids[index].0)?)
+            && !self.has_commands(self.ids[index].0..Position::MAX)?)
     }
 
-    fn has_commands_from(&self, start: Position) -> Result<bool> {
-        let (later, mut has_commands) = (start..Position::MAX, false);
-        read_entries(self.storage, self.listing, self.journal_id, later, &mut |item| {
+    fn has_commands(&self, positions: Range<Position>) -> Result<bool> {
+        let mut has_commands = false;
+        read_entries(self.storage, self.listing, self.journal_id, positions, &mut |item| {
             has_commands |= matches!(item, JournalItem::Entry(_, entry, _) if !is_anchor(&entry));
             Ok(())
         })?;

@@ -870,6 +870,14 @@ fn interrupted_repair_replays_the_entries_of_corrupt_segments_again() {
     check_interrupted_repairs(&files);
 }
 
+#[test]
+fn interrupted_repair_keeps_the_segments_of_a_restore() {
+    let (source, restored) = (populate(false, 12, 10).0, Location::new(true, &Files::new()));
+    copy(&source, &restored).unwrap();
+    restored.start(false).unwrap().shut_down();
+    check_interrupted_repairs(&without_newest_segments(&restored, 2).files());
+}
+
 /// Checks that the repair of a bucket has the same result wherever its first run is interrupted.
 fn check_interrupted_repairs(files: &Files) {
     let uninterrupted = Location::new(true, files);
