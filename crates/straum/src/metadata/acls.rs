@@ -115,7 +115,7 @@ impl AclIndex {
         };
         match by_name.get_mut(name) {
             None => {
-                by_name.insert_mut(name.into(), RedBlackTreeSetSync::from_iter([entry.clone()]))
+                by_name.insert_mut(name.into(), RedBlackTreeSetSync::from_iter([entry.clone()]));
             }
             Some(entries) if is_added => entries.insert_mut(entry.clone()),
             Some(entries) if entries.size() > 1 => _ = entries.remove_mut(entry),
