@@ -99,7 +99,7 @@ fn plan_deletion(
             Err(ResponseError::UnknownTopicOrPartition)
         }
         // It has been deleted and recreated since the request arrived.
-        Ok(topic) if first_image.topic_by_id(topic.id).is_none() => {
+        Ok(topic) if call.context.authorizer(first_image).topic_name_by_id(topic.id).is_none() => {
             Err(ResponseError::UnknownTopicOrPartition)
         }
         Ok(topic) => charge(topic.partition_count()).map(|()| topic).map_err(|(error, _)| error),
