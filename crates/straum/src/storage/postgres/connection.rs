@@ -178,6 +178,11 @@ impl PostgresError {
         }
     }
 
+    /// Returns whether a commit's wait for the standby may have timed out or been canceled.
+    fn is_unconfirmed(&self) -> bool {
+        matches!(self, Self::Timeout(_) | Self::Warning(_))
+    }
+
     pub(super) fn has_code(&self, code: &SqlState) -> bool {
         matches!(self, Self::Client(error) if error.code() == Some(code))
     }
@@ -200,8 +205,8 @@ struct Session {
     client: Client,
     messages: BoxStream<'static, Result<AsyncMessage, tokio_postgres::Error>>,
     host: usize,
-    /// The value of [`Database::timeouts`] when it was opened.
-    timeouts: u64,
+    /// The value of [`Database::unconfirmed`] when it was opened.
+    unconfirmed: u64,
 }
 
 impl Session {
@@ -264,8 +269,8 @@ pub struct Database {
     connections: [Mutex<Option<Session>>; CONNECTIONS],
     /// The host that a new connection tries first.
     preferred_host: AtomicUsize,
-    /// The number of statements that have timed out. Each casts doubt on all older connections.
-    timeouts: AtomicU64,
+    /// The number of unconfirmed statements. Each casts doubt on all older connections.
+    unconfirmed: AtomicU64,
 }
 
 impl fmt::Debug for Database {
@@ -287,7 +292,7 @@ impl Database {
             instance: uuid::Uuid::new_v4().as_u64_pair().0,
             connections: Default::default(),
             preferred_host: AtomicUsize::new(0),
-            timeouts: AtomicU64::new(0),
+            unconfirmed: AtomicU64::new(0),
         }))
     }
 
@@ -316,8 +321,8 @@ impl Database {
         self.run(lane, statement, Some(values)).await
     }
 
-    /// Runs an idempotent statement like [`query`](Self::query). After a timeout, which a deposed
-    /// primary causes, it tries the other hosts.
+    /// Runs an idempotent statement like [`query`](Self::query). If it is unconfirmed, as on a
+    /// deposed primary, it tries the other hosts.
     pub(super) async fn query_any_host(
         &self,
         lane: Lane,
@@ -326,7 +331,7 @@ impl Database {
     ) -> Result<Vec<Row>, PostgresError> {
         for _ in 1..self.config.hosts.len() {
             match self.query(lane, statement, values).await {
-                Err(PostgresError::Timeout(_)) => {}
+                Err(error) if error.is_unconfirmed() => {}
                 result => return result,
             }
         }
@@ -371,8 +376,9 @@ impl Database {
             write!(statement, "{:016x}/{} */", self.instance, lane.connections().start + index)
                 .ok();
             // If this future is dropped in mid-statement, the connection goes with it.
-            let timeouts = self.timeouts.load(Ordering::Relaxed);
-            let reused = slot.take_if(|session| session.timeouts == timeouts && session.is_open());
+            let unconfirmed = self.unconfirmed.load(Ordering::Relaxed);
+            let reused =
+                slot.take_if(|session| session.unconfirmed == unconfirmed && session.is_open());
             *slot = None;
             let mut session = match reused {
                 Some(session) => session,
@@ -386,12 +392,13 @@ impl Database {
                     None => client.batch_execute(&statement).await.map(|()| Vec::new()),
                 }
             };
-            let Ok(result) = timeout(limit, complete(messages, request)).await else {
+            let result = timeout(limit, complete(messages, request)).await;
+            let result = result.unwrap_or(Err(PostgresError::Timeout(limit)));
+            if result.as_ref().is_err_and(PostgresError::is_unconfirmed) {
                 // A deposed primary accepts connections, but never confirms a commit.
                 self.preferred_host.store(session.host + 1, Ordering::Relaxed);
-                self.timeouts.fetch_add(1, Ordering::Relaxed);
-                return Err(PostgresError::Timeout(limit));
-            };
+                self.unconfirmed.fetch_add(1, Ordering::Relaxed);
+            }
             if result
                 .as_ref()
                 .err()
@@ -429,7 +436,7 @@ impl Database {
                     errors.push((self.config.host_name(host), PostgresError::ReadOnly));
                 }
                 Ok((session, _)) => {
-                    // A statement that has timed out meanwhile knows better.
+                    // A statement that has failed meanwhile knows better.
                     let order = Ordering::Relaxed;
                     self.preferred_host.compare_exchange(first, host, order, order).ok();
                     return Ok(session);
@@ -465,7 +472,7 @@ impl Database {
         host: usize,
         comment: &str,
     ) -> Result<(Session, HostRole), PostgresError> {
-        let timeouts = self.timeouts.load(Ordering::Relaxed);
+        let unconfirmed = self.unconfirmed.load(Ordering::Relaxed);
         let (client, mut connection) = self.config.for_host(host).connect(self.tls.clone()).await?;
         let mut messages = stream::poll_fn(move |context| connection.poll_message(context)).boxed();
         let prefix = self.comment_prefix();
@@ -486,6 +493,6 @@ impl Database {
         }
         let role =
             HostRole { is_primary: !row.try_get::<_, bool>(0)?, standby_names: row.try_get(2)? };
-        Ok((Session { client, messages, host, timeouts }, role))
+        Ok((Session { client, messages, host, unconfirmed }, role))
     }
 }

@@ -33,6 +33,7 @@ scenarios! {
     terminated_commit_is_not_believed: lose_unconfirmed_commit(Interruption::Terminate, ALL_RULES);
     restarted_primary_is_not_believed: lose_unconfirmed_commit(Interruption::Restart, ALL_RULES);
     deposed_primary_is_not_believed: depose_primary(ALL_RULES);
+    deposed_primary_that_cancels_commits_is_left: cancel_on_deposed_primary();
     lagging_standby_halts_the_cluster_until_a_repair: promote_lagging_standby(ALL_RULES);
     old_primary_with_a_second_standby_halts_the_cluster: split_brain();
     fork_under_an_append_halts_the_broker: fork_under_append(ALL_RULES);
@@ -215,6 +216,26 @@ async fn depose_primary(edits: Edits) {
     assert_eq!(stale.send(&request).await, 2);
     assert_eq!(stale.consume_through("deposed").await, ["before", "promoted", "deposed"]);
     assert_eq!(stale.committed_offset().await, 2);
+}
+
+/// No statement times out, since each commit on the old primary is canceled before.
+async fn cancel_on_deposed_primary() {
+    let (primary, standby) = Server::pair().await;
+    let broker = Broker::start(&[&url(&[primary.port, standby.port])]).await;
+    broker.produce("before").await;
+    let cancel = poll(async || {
+        primary.signal_waiting_commits("pg_cancel_backend").await;
+        None::<()>
+    });
+    let fail_over = async {
+        standby.promote().await;
+        broker.produce("after").await;
+    };
+    tokio::select! {
+        () = cancel => {}
+        () = fail_over => {}
+    }
+    assert!(standby.has_entry("after").await);
 }
 
 async fn promote_lagging_standby(edits: Edits) {
