@@ -42,8 +42,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of partitions that one job on the broker's thread checks.
 const PARTITIONS_PER_JOB: usize = 500;
 
-/// The backoff for a partition after a failed pass, in milliseconds.
-const RETRY_BACKOFF_MS: u64 = 10 * 60_000;
+/// The backoff for a partition after a failed pass, in milliseconds. It doubles with each failure.
+const MIN_BACKOFF_MS: u64 = 30_000;
+const MAX_BACKOFF_MS: u64 = 10 * 60_000;
 
 /// An orphaned compacted prefix is deleted when it has not grown for this long, in milliseconds. In
 /// a cluster, another broker may still be writing it.
@@ -88,6 +89,8 @@ struct CompactionHistory {
     first_seen_ms: u64,
     /// The earliest time for the next pass, in milliseconds since the Unix epoch.
     not_before_ms: u64,
+    /// The backoff after the last pass, in milliseconds, or 0 if it succeeded.
+    backoff_ms: u64,
 }
 
 impl Drop for Compactor {
@@ -185,6 +188,7 @@ impl Compactor {
             Ok(None) => history, // All dirty records are too young.
             Ok(Some((end, outcome))) => {
                 log_pass_stats(&topic, partition, elapsed, &outcome);
+                let history = CompactionHistory { backoff_ms: 0, ..history };
                 end.map_or(history, |end| CompactionHistory { end, time_ms: now_ms, ..history })
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => history,
@@ -192,8 +196,9 @@ impl Compactor {
                 if let Some(error) = error.get_ref().and_then(|source| source.downcast_ref()) {
                     self.broker.health().report_corruption(error);
                 }
-                tracing::warn!(%topic, partition, %error, "compaction failed; retrying in 10 minutes");
-                CompactionHistory { not_before_ms: now_ms + RETRY_BACKOFF_MS, ..history }
+                let backoff_ms = (2 * history.backoff_ms).clamp(MIN_BACKOFF_MS, MAX_BACKOFF_MS);
+                tracing::warn!(%topic, partition, %error, backoff_ms, "compaction failed");
+                CompactionHistory { not_before_ms: now_ms + backoff_ms, backoff_ms, ..history }
             }
         }
     }

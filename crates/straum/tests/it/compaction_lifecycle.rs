@@ -123,12 +123,8 @@ async fn pass_aborts_on_low_disk_space_and_is_retried() {
     assert_eq!(read_all(&mut broker.client, "t").await.len(), 3);
     compactor.free_bytes = |_| Ok(1);
     compactor.compact_due_partitions().await.unwrap();
-    assert_eq!(
-        read_all(&mut broker.client, "t").await.len(),
-        3,
-        "the retry backoff is ten minutes"
-    );
-    advance_time(broker.server(), 600_000).await;
+    assert_eq!(read_all(&mut broker.client, "t").await.len(), 3, "the retry backs off");
+    advance_time(broker.server(), 30_000).await;
     compactor.compact_due_partitions().await.unwrap();
     let retained = read_all(&mut broker.client, "t").await;
     assert_eq!(
