@@ -14,7 +14,7 @@
 //!
 //! Heartbeats must get through regardless, so a connection's requests are exempt from admission
 //! while they take no more memory than the connection itself. The connection limit leaves room for
-//! that.
+//! that. If one client has nearly all the memory, the requests of the others are exempt too.
 //!
 //! Reservations are estimates. In case one is too low, memory counts as free only if the heap has
 //! room for it, too: see [`MemoryBudget::limit_heap`]. If the heap overflows nonetheless, the
@@ -156,6 +156,8 @@ struct Ledger {
     low_heap_bytes: usize,
     clients: Slab<ClientEntry>,
     client_ids: HashMap<String, usize>,
+    /// The client that had the most memory when memory was last reclaimed. It may be gone.
+    heaviest_client: Option<usize>,
     connections: Slab<ConnectionEntry>,
     /// Each has a sender that is dropped when its memory is reserved.
     waiters: BTreeMap<WaiterKey, (Waiter, oneshot::Sender<()>)>,
@@ -273,6 +275,7 @@ impl MemoryBudget {
             low_heap_bytes: usize::MAX,
             clients: Slab::new(),
             client_ids: HashMap::new(),
+            heaviest_client: None,
             connections: Slab::new(),
             waiters: BTreeMap::new(),
             awaited_bytes: 0,
@@ -420,6 +423,12 @@ impl Ledger {
         (self.clients[connection.client].bytes, connection.bytes)
     }
 
+    /// Returns the memory of all clients but the heaviest, if a connection is one of theirs.
+    fn bystander_bytes(&self, connection: usize) -> Option<usize> {
+        let other = self.heaviest_client.filter(|id| *id != self.connections[connection].client)?;
+        Some(self.used_bytes - self.clients.get(other)?.bytes)
+    }
+
     /// Returns how much memory must be released before `bytes` can be reserved.
     fn missing_bytes(&self, connection: usize, purpose: Purpose, bytes: usize) -> usize {
         let (client_bytes, connection_bytes) = self.weights(connection);
@@ -429,6 +438,8 @@ impl Ledger {
         let unavailable_bytes = if connection_bytes <= self.connections[connection].idle_bytes {
             // Opening a connection never waits, so idle ones may have filled the headroom.
             self.used_bytes - self.idle_bytes + client_bytes.min(2 * unit)
+        } else if self.bystander_bytes(connection).is_some_and(|held| held + bytes <= unit) {
+            used_bytes - self.idle_bytes
         } else if purpose == Purpose::Continue {
             used_bytes + client_bytes.min(2 * unit) + (connection_bytes / 2).min(unit)
         } else {
@@ -555,6 +566,7 @@ impl Ledger {
             return;
         }
         self.reclaimed_at = now;
+        self.heaviest_client = self.clients.iter().max_by_key(|(_, it)| it.bytes).map(|(id, _)| id);
         let has_priority = |waiter: &Waiter| now < waiter.since + PRIORITY_TIMEOUT;
         let awaited = self.stuck_waiters().filter(|it| has_priority(it)).map(|it| it.bytes);
         self.awaited_bytes = awaited.fold(self.awaited_bytes / 8 * 7, usize::max);
@@ -1067,7 +1079,7 @@ mod tests {
         let (grown, received) = tokio::join!(
             biased;
             timeout(2 * GROWTH_TIMEOUT, request.grow(30 * MB)),
-            timeout(2 * PRIORITY_TIMEOUT, bystander.reserve(MB)),
+            timeout(2 * PRIORITY_TIMEOUT, bystander.reserve(5 * MB)),
         );
         assert!(received.is_ok());
         assert_eq!(grown, Ok(Err(ReserveError::TimedOut(30 * MB))));
@@ -1108,6 +1120,18 @@ mod tests {
         let light = budget.open_account("light".into(), CONNECTION_BYTES);
         let fits = |bytes| light.reserve(bytes).now_or_never().is_some();
         assert_eq!([4_000, 20_000].map(fits), [true, false]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn client_that_overdraws_with_connections_leaves_the_others_a_sixteenth() {
+        let budget = MemoryBudget::new(64 * MB, PinnedMemory::default());
+        let _requests = fill(&budget, "heavy", 2 * MB);
+        let _idle = budget.open_account("heavy".into(), 25 * MB);
+        let light = connect(&budget, "light");
+        let held = timeout(STARVATION_TIMEOUT, light.reserve(MB)).await.unwrap().unwrap();
+        assert!(held.try_grow(MB));
+        assert!(fill(&budget, "heavy", 100_000).is_empty());
+        assert_eq!(fill(&budget, "other", 600_000).len(), 3);
     }
 
     #[tokio::test(start_paused = true)]
@@ -1159,8 +1183,8 @@ mod tests {
         let held = hold(&budget, "heavy", 30, 2 * MB);
         let _blocked: Vec<_> =
             held.iter().map(|it| it.account.blocked(BlockedOn::Transfer)).collect();
-        timeout(STALL_TIMEOUT / 2, connect(&budget, "light").reserve(3 * MB)).await.unwrap_err();
-        assert_eq!(count_evicted(&held), 3);
+        timeout(STALL_TIMEOUT / 2, connect(&budget, "light").reserve(5 * MB)).await.unwrap_err();
+        assert_eq!(count_evicted(&held), 6);
     }
 
     #[tokio::test(start_paused = true)]
