@@ -345,7 +345,9 @@ fn nothing_is_lost_or_duplicated_under_random_database_faults() {
             scenario.run_load(&[rng.u16(1..=3), rng.u16(1..=3)], rng.usize(1..8));
         }
         scenario.database.fail_over();
-        assert!(scenario.is_consistent() && scenario.exits().is_empty(), "seed {seed}");
+        scenario.simulation.advance(Duration::from_secs(12)); // All pauses end.
+        assert!(scenario.is_consistent(), "seed {seed}");
+        assert!(scenario.exits().is_empty(), "seed {seed}: {:?}", scenario.exits());
         assert!(scenario.load.seen.lock().unwrap().len() > 100, "seed {seed}");
     }
 }

@@ -55,6 +55,9 @@ impl Load {
 
     /// Returns whether a broker has all that clients have seen, each value once.
     pub(super) fn is_stored_at(&self, simulation: &mut Simulation, port: u16) -> bool {
+        // Clients may see more during the read, and a fetch alone may be stale.
+        let seen = self.seen.lock().unwrap().clone();
+        simulation.read_broker_state(port, |_| ());
         let mut client = simulation.client(port);
         let stored = simulation.wait_for(async move {
             let (mut stored, mut offset) = (BTreeMap::new(), 0);
@@ -69,11 +72,6 @@ impl Load {
         });
         let values: BTreeSet<_> = stored.values().collect();
         values.len() == stored.len()
-            && self
-                .seen
-                .lock()
-                .unwrap()
-                .iter()
-                .all(|(offset, value)| stored.get(offset) == Some(value))
+            && seen.iter().all(|(offset, value)| stored.get(offset) == Some(value))
     }
 }
