@@ -223,6 +223,7 @@ impl ConsumerGroup {
     /// Adds or updates a member. One that joins again has no partitions, but keeps its target
     /// assignment.
     fn upsert_member(&mut self, info: MemberInfo, is_joining: bool, now_ms: u64) {
+        let member_count = self.members.len();
         let (member, previous) = self.members.upsert(info, now_ms);
         if is_joining {
             let ConsumerState { target, status, .. } = mem::take(&mut member.state);
@@ -231,6 +232,8 @@ impl ConsumerGroup {
         if previous.is_none_or(|previous| !previous.has_same_subscription(member.info())) {
             member.state.status = SubscriptionStatus::New;
             self.invalidate_target();
+        } else if self.members.len() < member_count {
+            self.invalidate_target(); // It has displaced the member that had its id.
         }
     }
 

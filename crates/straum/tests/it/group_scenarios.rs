@@ -619,6 +619,21 @@ async fn static_member_restarts_with_other_protocol_and_keeps_its_partition() {
     assert_eq!(replaced.error_code, code(UnknownMemberId));
 }
 
+#[tokio::test]
+async fn partitions_of_a_member_whose_id_a_static_member_takes_are_reassigned() {
+    let mut client = Client::new(&in_memory_server());
+    client.create_topic("t", 2, &[]).await;
+    let as_instance = |id, epoch| {
+        consumer_heartbeat_request("g", id, epoch).with_instance_id(Some(str_bytes("i")))
+    };
+    let displaced = consumer_heartbeat_request("g", "b", 0);
+    for request in [as_instance("a", 0), displaced, as_instance("a", -2)] {
+        assert_eq!(client.call(&request, 1).await.error_code, 0);
+    }
+    let assignment = client.call(&as_instance("b", 0), 1).await.assignment.unwrap();
+    assert_eq!(assignment.topic_partitions[0].partitions, [0, 1]);
+}
+
 /// Kafka 4.4 sends the same responses.
 #[tokio::test]
 async fn static_member_that_has_left_is_fenced_until_it_rejoins() {
