@@ -82,6 +82,9 @@ pub struct Report {
     /// Whether a lost entry may have compacted a log, whose records before its start offset are then
     /// lost. What survives does not tell that from a truncation.
     pub may_lack_compacted_records: bool,
+    /// The offsets that a repair replaces with the output of a compaction, because that has lost
+    /// less. A lost entry may have done the same, or else the compaction had been abandoned.
+    pub compactions: Vec<(LogName, Range<Offset>)>,
     /// The names under which a repair recreates topics whose definition was lost.
     pub recovered_topics: Vec<String>,
     /// The size of the retained payloads, in bytes.

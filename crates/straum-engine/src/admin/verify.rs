@@ -33,6 +33,8 @@ pub struct Assessment {
     pub(super) corrupt_objects: BTreeSet<ObjectLocation>,
     /// The indexed aborts of the logs with losses, by slot and the offset of the control record.
     pub(super) aborts: BTreeMap<(u32, Offset), IndexedAbort>,
+    /// The logs whose compaction a repair completes, each with the end of its compacted prefix.
+    compactions: BTreeMap<String, Offset>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -55,9 +57,15 @@ pub fn verify(
     let (mut intact, mut previous) = (HashSet::new(), Findings::default());
     let mut assess = |extent| {
         let view = View::open(storage, format, extent)?;
-        let (findings, corrupt_objects, aborts) = Default::default();
-        let mut assessment =
-            Assessment { view, format: format.clone(), findings, corrupt_objects, aborts };
+        let (findings, corrupt_objects, aborts, compactions) = Default::default();
+        let mut assessment = Assessment {
+            view,
+            format: format.clone(),
+            findings,
+            corrupt_objects,
+            aborts,
+            compactions,
+        };
         assessment.scan(&mut intact, progress).map(|()| assessment)
     };
     // A running broker deletes files and appends to the journal, which can look like damage once.
@@ -75,8 +83,10 @@ pub fn verify(
                 assessment = assess(Extent::Truncated)?;
             }
             assessment.rebuild_from_journal(&mut intact)?;
-            assessment.reconcile_truncations();
-            assessment.attach_better_prefixes()?;
+            if assessment.may_lack_entries() {
+                assessment.reconcile_truncations();
+                assessment.attach_better_prefixes()?;
+            }
             assessment.give_up_undecided_transactions()?;
             return Ok(assessment);
         }
@@ -108,9 +118,11 @@ impl Assessment {
             );
         }
         losses.sort_by(|(a, first), (b, second)| (a, first.start).cmp(&(b, second.start)));
+        let compactions = self.compactions.iter().map(|(log, end)| (topics.name_log(log), 0..*end));
         Report {
             damage: findings.damage.clone(),
             losses,
+            compactions: compactions.collect(),
             lost_entries: findings.lost_entries.clone(),
             has_unknown_losses: findings.has_unknown_losses,
             may_lack_compacted_records: findings.may_lack_compacted_records,
@@ -228,15 +240,16 @@ impl Assessment {
         Ok(())
     }
 
-    /// A lost truncation or compaction may have left its mark on only some of a partition's logs:
-    /// through a later entry, or through a segment that was written meanwhile.
-    fn reconcile_truncations(&mut self) {
+    fn may_lack_entries(&self) -> bool {
         let Findings { damage, lost_entries, has_unknown_losses, .. } = &self.findings;
         // The anchor of an interrupted repair hides that the entries before it had no proper end.
         let is_interrupted = damage.iter().any(|damage| damage.problem == INTERRUPTED);
-        if lost_entries.is_empty() && !has_unknown_losses && !is_interrupted {
-            return;
-        }
+        !lost_entries.is_empty() || *has_unknown_losses || is_interrupted
+    }
+
+    /// A lost truncation or compaction may have left its mark on only some of a partition's logs:
+    /// through a later entry, or through a segment that was written meanwhile.
+    fn reconcile_truncations(&mut self) {
         // What an interrupted repair has put in place of a segment does not show why it was needed.
         let has_uncommitted_segment = matches!(self.view.storage, Storage::Bucket(_))
             && self.view.parts.iter().any(|part| {
@@ -290,6 +303,7 @@ impl Assessment {
             if !splits_payload {
                 let command = Command::Compact { log: name, id, prefix, end, checkpoint: b"" };
                 view.state.amend_frozen(&command);
+                self.compactions.insert(name.into(), end);
             }
         }
         Ok(())

@@ -1096,11 +1096,29 @@ fn lost_compaction_does_not_cost_the_records_that_it_has_kept() {
     journal.finish_maintenance();
     journal.append(log, b"p0");
     let corrupt = destroy(&location, ".wal", b"COMPACT");
-    assert_eq!(verify(&corrupt).losses, []);
+    let report = verify(&corrupt);
+    assert_eq!((&*report.losses, &report.compactions[0].1), (&[][..], &(0..60)));
 
     repair(&corrupt);
 
     assert!(corrupt.start(false).unwrap().contents().records().eq(journal.contents().records()));
+}
+
+#[test]
+fn abandoned_compaction_does_not_replace_a_log_with_a_lost_payload() {
+    let (location, mut journal, _) = populate(true, 14, 0);
+    let log = &topic_log(1, 0);
+    journal.append(log, b"p0 superseded");
+    journal.append(log, &b"p0 LOST".repeat(50_000));
+    let prefix = &format!("{log}{COMPACTED_PREFIX}2");
+    journal.write(&[Command::Append(Append { count: 2, ..Append::new(prefix, b"p0 compacted") })]);
+    let corrupt = destroy(&location, "data/", b"LOST");
+    assert_eq!(verify(&corrupt).losses[0].1, 1..2);
+
+    repair(&corrupt);
+
+    let repaired = corrupt.start(false).unwrap().contents();
+    assert_eq!(repaired.payloads[&(log.clone(), 0)], b"p0 superseded");
 }
 
 #[test]

@@ -60,6 +60,7 @@ impl<W: Write> Printer<W> {
             lost_entries,
             has_unknown_losses,
             may_lack_compacted_records,
+            compactions,
             recovered_topics,
             size_bytes,
         } = report;
@@ -68,11 +69,13 @@ impl<W: Write> Printer<W> {
             let damage = damage
                 .iter()
                 .map(|damage| json!({ "file": damage.file, "problem": damage.problem }));
-            let losses =
-                losses.iter().map(|(log, offsets)| with_log(offsets_json(offsets), Some(log)));
+            let [losses, compactions] = [losses, compactions].map(|ranges| {
+                ranges.iter().map(|(log, offsets)| with_log(offsets_json(offsets), Some(log)))
+            });
             let object = json!({
                 "damage": damage.collect::<Value>(),
                 "lost_records": losses.collect::<Value>(),
+                "compacted_records": compactions.collect::<Value>(),
                 "lost_entries": lost_entries.iter().map(positions_json).collect::<Value>(),
                 "has_unknown_losses": has_unknown_losses,
                 "may_lack_compacted_records": may_lack_compacted_records,
@@ -113,13 +116,16 @@ impl<W: Write> Printer<W> {
         writeln!(out, "Missing or corrupt:")?;
         damage.iter().try_for_each(|damage| writeln!(out, "  {damage}"))?;
         writeln!(out, "Lost records:")?;
-        for (log, offsets) in losses {
+        let compacted = report.compactions.iter().map(|it| (it, "what compaction deletes of "));
+        let losses: Vec<_> = losses.iter().map(|it| (it, "")).chain(compacted).collect();
+        for ((log, offsets), part) in &losses {
             let partition = log
                 .partition
                 .map(|partition| format!(", partition {partition}"))
                 .unwrap_or_default();
             let noun = if offsets.end - offsets.start > 1 { "offsets" } else { "offset" };
-            writeln!(out, "  topic {}{partition}: {noun} {}", log.topic, format_range(offsets))?;
+            let offsets = format_range(offsets);
+            writeln!(out, "  topic {}{partition}: {part}{noun} {offsets}", log.topic)?;
         }
         if report.may_lack_compacted_records {
             writeln!(out, "  possibly the already compacted records of any compacted topic")?;
