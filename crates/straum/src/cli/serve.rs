@@ -35,6 +35,7 @@ use crate::limits::memory::{
 use crate::limits::shares::MemoryShares;
 use crate::metadata::acls::AclOptions;
 use crate::metadata::cluster_version::SupportedVersions;
+use crate::metadata::config_defs::CLEANER_ENABLE;
 use crate::metadata::configs::{BrokerConfigs, IgnoredOption, alter_command};
 use crate::metadata::nodes::BrokerAddress;
 use crate::metadata::registers::to_json;
@@ -482,6 +483,9 @@ fn log_cluster_summary(broker: &Broker, settings: &Settings) {
     }
     for ignored in configs.find_ignored_options(&settings.broker_configs.0) {
         let IgnoredOption { option, config, option_value, cluster_value } = ignored;
+        if config == CLEANER_ENABLE && disables_compaction(settings) {
+            continue;
+        }
         warn!(
             option,
             config,
@@ -491,6 +495,13 @@ fn log_cluster_summary(broker: &Broker, settings: &Settings) {
             "ignoring an option that differs from the cluster's value; remove it, or run the command to change the cluster's value"
         );
     }
+}
+
+/// This option overrides the cluster's value, which a repair may have reverted. Compaction starts
+/// before an operator could correct that.
+fn disables_compaction(settings: &Settings) -> bool {
+    let option = settings.broker_configs.0.get(CLEANER_ENABLE);
+    option.is_some_and(|value| value.trim().eq_ignore_ascii_case("false"))
 }
 
 async fn start_listeners(
@@ -530,11 +541,12 @@ fn start_maintenance(settings: &Settings, server: &ServerState) {
     tokio::spawn(producers::run_expiration(server.broker.clone(), server.metrics.clone()));
     tokio::spawn(transactions::enforce_timeouts(server.broker.clone()));
     tokio::spawn(crate::shares::run_maintenance(server.broker.clone(), server.metrics.clone()));
-    tokio::spawn(compaction::run_compactor(
-        server.broker.clone(),
-        server.metrics.clone(),
-        scratch_dir,
-    ));
+    if disables_compaction(settings) {
+        warn!("this broker compacts nothing, because of --log-cleaner-enable false");
+    } else {
+        let (broker, metrics) = (server.broker.clone(), server.metrics.clone());
+        tokio::spawn(compaction::run_compactor(broker, metrics, scratch_dir));
+    }
 }
 
 /// Binds the HTTP listener for the console and monitoring. Without `--monitor` it falls back to a

@@ -151,6 +151,9 @@ const SINGLE_LEVEL: ConfigEffect =
 /// The topic config of KIP-1150.
 pub(super) const DISKLESS_ENABLE: &str = "diskless.enable";
 
+/// The broker config that enables log compaction.
+pub const CLEANER_ENABLE: &str = "log.cleaner.enable";
+
 /// The maximum number of members of a group. A request may visit all of them.
 pub const MAX_GROUP_MEMBERS: u16 = 2_000;
 
@@ -283,7 +286,7 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
     broker_only_def("group.share.min.session.timeout.ms", "45000", Int(1..=i32::MAX), Supported("The minimum `share.session.timeout.ms` that a group may set, in milliseconds.")),
     broker_only_def("fetch.max.bytes", "16777216", Int(1_024..=i32::MAX),
         Supported("The maximum size of the records in a `Fetch` response, in bytes, unless its first batch is larger. Values above the default have no effect.")),
-    broker_only_def("log.cleaner.enable", "true", Bool, Supported("Whether log compaction is enabled. If false, no topic is compacted, regardless of its `cleanup.policy`.")),
+    broker_only_def(CLEANER_ENABLE, "true", Bool, Supported("Whether log compaction is enabled. If false, no topic is compacted, regardless of its `cleanup.policy`.")),
     broker_only_def("log.cleaner.io.max.bytes.per.second", "67108864", Rate, Supported("The maximum combined read and write throughput of compaction, in bytes per second. Kafka has no limit by default.")),
     broker_only_def("log.retention.hours", "168", MinusOneOr(1..=i32::MAX), Supported("How long records are retained, in hours. Used only if neither `log.retention.ms` nor `log.retention.minutes` is set. If set to -1, no time limit is applied.")),
     broker_only_def("log.retention.minutes", "10080", MinusOneOr(1..=i32::MAX), Supported("How long records are retained, in minutes. Used only if `log.retention.ms` is not set. If set to -1, no time limit is applied.")),

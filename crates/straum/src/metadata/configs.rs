@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use super::cluster_name::InvalidClusterName;
 use super::config_defs::{
-    CONFIG_DEFS, ConfigDef, ConfigEffect, DISKLESS_ENABLE, ValidValues, parse_host_count,
-    split_list,
+    CLEANER_ENABLE, CONFIG_DEFS, ConfigDef, ConfigEffect, DISKLESS_ENABLE, ValidValues,
+    parse_host_count, split_list,
 };
 use crate::protocol::compression::Codec;
 
@@ -174,8 +174,7 @@ impl BrokerConfigs {
     /// Returns the I/O rate limit of compaction, in bytes per second, or `None` if compaction is
     /// disabled.
     pub fn compaction_rate_limit(&self) -> Option<f64> {
-        let is_enabled =
-            self.value_by_name("log.cleaner.enable").trim().eq_ignore_ascii_case("true");
+        let is_enabled = self.value_by_name(CLEANER_ENABLE).trim().eq_ignore_ascii_case("true");
         is_enabled.then(|| {
             self.value_by_name("log.cleaner.io.max.bytes.per.second").trim().parse().ok()
         })?

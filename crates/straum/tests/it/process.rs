@@ -356,6 +356,8 @@ fn restart_checks_cluster_name_and_only_standalone_broker_applies_changed_option
         let log =
             startup_log(&["--cluster-name=production", "--existing", "--log-retention-minutes=1"]);
         assert!(expected.iter().all(|text| log.contains(text)), "{log}");
+        let log = startup_log(&["--cluster-name=production", "--log-cleaner-enable=false"]);
+        assert!(log.contains("compacts nothing") && !log.contains("ignoring"), "{log}");
     }
 }
 
