@@ -36,6 +36,10 @@ const MAX_UPLOADS: usize = 16;
 /// The total size of buffered requests at which new requests are rejected, in bytes.
 const MAX_BUFFERED_BYTES: usize = 64 << 20;
 
+/// The maximum size of a request in the journal, in bytes. Its commit group must fit into a message
+/// to another replica: one that is only written directly can lose every race for a position.
+const MAX_JOURNALED_BYTES: usize = 24 << 20;
+
 #[derive(Debug)]
 pub(super) struct RequestBuffer {
     instance: u64,
@@ -97,7 +101,7 @@ impl RequestBuffer {
     /// must be called before the next request.
     ///
     /// # Errors
-    /// [`Rejection::NoCapacity`] if the buffer or `local` is full.
+    /// [`Rejection::NoCapacity`] if the buffer or `local` is full, or [`Rejection::TooLarge`].
     pub(super) fn push(
         &mut self,
         now_ns: u64,
@@ -107,6 +111,10 @@ impl RequestBuffer {
     ) -> Result<(), Rejection> {
         let mut body = Vec::new();
         write_batch.encode(&mut body);
+        if body.len() > MAX_JOURNALED_BYTES {
+            let size_bytes = body.len() - self.external_bytes(write_batch);
+            Rejection::check_size("write batch", size_bytes, MAX_JOURNALED_BYTES)?;
+        }
         let is_empty = self.buffered_bytes == 0;
         let has_appends = write_batch.appended_logs().next().is_some();
         if self.profile.has_database() && !has_appends && !write_batch.is_diskless {
@@ -151,6 +159,15 @@ impl RequestBuffer {
         requests.body.append(&mut body);
         requests.tokens.push((token, write_batch.len()));
         Ok(())
+    }
+
+    /// Returns the size of the payloads that a large write batch leaves to a data object.
+    fn external_bytes(&self, write_batch: &WriteBatch) -> usize {
+        let sizes = write_batch.commands().filter_map(|command| match command {
+            Command::Append(append) => Some(append.payload.len()),
+            _ => None,
+        });
+        sizes.filter(|size| *size >= self.profile.min_external_payload_bytes()).sum()
     }
 
     pub(super) fn mark_uploaded(&mut self, object: u64) {
@@ -335,5 +352,18 @@ mod tests {
             assert!(buffer.open.body.len() < TARGET_OBJECT_BYTES);
         }
         assert!(buffer.flushed.len() <= 2 * MAX_UPLOADS);
+    }
+
+    #[test]
+    fn only_payloads_in_a_data_object_may_exceed_the_size_of_a_message() {
+        let (profile, bytes) = (JournalProfile::Database, &vec![0; 1_000_000]);
+        let push = |command: Command<'_>| {
+            let request = std::iter::repeat_n(command, 26).collect();
+            let mut local = LocalRequestQueue::new(1, profile);
+            RequestBuffer::new(1, profile, 0).push(0, 1, &request, &mut local)
+        };
+        assert!(push(Command::Append(Append::new("log", bytes))).is_ok());
+        let registers = push(Command::SetRegister { name: "name", value: Some(bytes) });
+        assert!(matches!(registers, Err(Rejection::TooLarge { .. })));
     }
 }

@@ -19,7 +19,7 @@ use straum_engine::WriteBatch;
 use super::admin::MAX_CHANGES_PER_WRITE;
 use super::admin::{AdminOperation, ApiError, MAX_TIMEOUT_MS, check_change_count};
 use super::call::{ApiCall, CloseConnection, RequestContext};
-use super::{error_code_and_message, to_api_error};
+use super::{error_code_and_message, size_limited_write_batch, to_api_error};
 use crate::audit::AuditedChange;
 use crate::metadata::credentials::{
     self, MAX_ITERATIONS, MIN_ITERATIONS, ScramCredential, ScramMechanism, ScramUsers,
@@ -90,7 +90,7 @@ fn plan_changes<'a>(
     request: &'a AlterUserScramCredentialsRequest,
     context: &RequestContext,
 ) -> (WriteBatch, UserResults<'a>) {
-    let mut batch = WriteBatch::default();
+    let mut batch = size_limited_write_batch();
     if let Err(error) = context.authorizer(image).authorize_user_changes() {
         let names: BTreeSet<_> = user_names(request).collect();
         return (batch, names.into_iter().map(|name| (name, Err(to_api_error(error)))).collect());

@@ -29,7 +29,8 @@ pub const PEER_API_KEY: i16 = 0x5354;
 /// The version of inter-broker messages. Earlier ones were unauthenticated.
 pub const PEER_API_VERSION: i16 = 2;
 
-/// The maximum number of messages queued for one broker, and their total size in bytes.
+/// The maximum number of messages queued for one broker, and their total size in bytes. The
+/// replica's largest commit group must fit.
 const MAX_QUEUED_MESSAGES: usize = 64;
 const MAX_QUEUED_BYTES: usize = 32 << 20;
 

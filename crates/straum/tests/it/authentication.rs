@@ -317,6 +317,10 @@ async fn scram_credential_apis_match_kafka_error_codes() {
         request.upsertions[0].salted_password = salted_password.into();
         assert_eq!(alter_error_codes(&mut admin, &request).await, [expected]);
     }
+    let mut large =
+        alter_credentials_request(&[], &["1", "2", "3", "4", "5"].map(|it| (it, 1, 4_096)));
+    large.upsertions.iter_mut().for_each(|user| user.salt = vec![0; 900_000].into());
+    assert_eq!(alter_error_codes(&mut admin, &large).await, [10; 5]);
 
     let request = DescribeUserScramCredentialsRequest::default();
     let all = admin.call(&request.clone().with_users(None), 0).await;
