@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::mem;
 use std::ops::Range;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
@@ -12,7 +11,7 @@ use object_store::Result;
 use straum_engine::Position;
 use straum_engine::admin::StoredEntry;
 use straum_engine::shared::{JournalEnd, ObjectLocation, PutResponse, entry_checksum};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
@@ -97,7 +96,7 @@ pub(in crate::storage) struct PostgresJournal {
     /// The cluster's epoch when this process started.
     epoch: i64,
     /// The highest position at which an append was requested. No lower one is worth sending.
-    newest_append: AtomicU64,
+    newest_append: watch::Sender<Position>,
     /// Held during an append. The positions before this one are known to be taken.
     decided_end: tokio::sync::Mutex<Position>,
     /// The reads for the next statement.
@@ -111,7 +110,7 @@ impl PostgresJournal {
         Self {
             database: Arc::clone(database),
             epoch: cluster.epoch,
-            newest_append: AtomicU64::new(0),
+            newest_append: watch::Sender::new(0),
             decided_end: tokio::sync::Mutex::new(0),
             pending_reads: Mutex::default(),
             reader: tokio::sync::Mutex::default(),
@@ -246,10 +245,16 @@ impl JournalView {
 
 impl JournalStore for PostgresJournal {
     fn append(&self, end: JournalEnd, entry: Bytes) -> BoxFuture<'_, PutResponse> {
-        self.newest_append.fetch_max(end.position, Ordering::Relaxed);
+        self.newest_append.send_modify(|newest| *newest = end.position.max(*newest));
         Box::pin(async move {
-            let mut decided_end = self.decided_end.lock().await;
-            if end.position < self.newest_append.load(Ordering::Relaxed).max(*decided_end) {
+            // Behind a stalled statement, a copy of the entry would pile up for every position.
+            let mut newest = self.newest_append.subscribe();
+            let mut decided_end = tokio::select! {
+                biased;
+                _ = newest.wait_for(|newest| *newest > end.position) => return PutResponse::Unknown,
+                decided_end = self.decided_end.lock() => decided_end,
+            };
+            if end.position < *decided_end {
                 return PutResponse::Unknown; // The caller already knows the outcome.
             }
             match self.insert(end, &entry).await {
@@ -381,5 +386,28 @@ impl JournalStore for PostgresJournal {
             self.database.query_with_retries(Lane::Maintenance, statement, &values).await?;
             Ok(())
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::super::config::PostgresConfig;
+    use super::*;
+    use crate::metrics::Metrics;
+
+    #[tokio::test]
+    async fn superseded_append_does_not_wait_for_a_stalled_one() {
+        let config = PostgresConfig::parse("postgres://user@host/name").unwrap().unwrap();
+        let cluster = ClusterRow { id: String::new(), bucket: None, has_entries: true, epoch: 0 };
+        let database = Database::new(&config, &Metrics::default()).unwrap();
+        let journal = PostgresJournal::new(&database, &cluster);
+        let append = |position| journal.append(JournalEnd { position, checksum: 0 }, Bytes::new());
+        let _stalled = journal.decided_end.lock().await;
+        let mut superseded = append(1);
+        assert_eq!(superseded.as_mut().now_or_never(), None);
+        assert_eq!(append(2).now_or_never(), None);
+        assert_eq!(superseded.now_or_never(), Some(PutResponse::Unknown));
     }
 }
