@@ -11,10 +11,10 @@ use super::ConsumerGroup;
 use super::member::{ConsumerMember, SubscriptionStatus};
 use crate::groups::assignor::Assignor;
 use crate::groups::memory::{Allowance, Growth};
-use crate::groups::most_frequent;
 use crate::groups::partitions::PartitionRange;
 use crate::groups::planner::{AssignmentJob, AssignmentOutcome, MEMBER_WORK, Plan, Subscriber};
 use crate::groups::work::{INLINE_WORK, PlanError, TOO_MUCH_WORK, WORK_PER_MS};
+use crate::groups::{Group, most_frequent};
 use crate::metadata::image::MetadataImage;
 
 /// How long a group that has outgrown a limit waits before it tries again, in milliseconds.
@@ -48,6 +48,8 @@ pub(super) struct TargetState {
     ranges: usize,
     /// The number of members for which it was computed, or 0 if that is not known.
     member_count: usize,
+    /// The group's least memory, in bytes, since it last had room to grow.
+    admitted_bytes: Option<usize>,
     /// Whether members or subscriptions have changed since the last job began.
     is_stale: bool,
     /// Whether the subscribed topics have outgrown a limit, so that only `topics` are assigned.
@@ -125,9 +127,6 @@ impl ConsumerGroup {
 
     /// Returns the memory of the ranges of departed members, which the next target gets regardless.
     pub(super) fn unassigned_bytes(&self) -> usize {
-        if !self.target.is_pending() {
-            return 0;
-        }
         let assigned = self.members.iter().map(|member| member.state.target.ranges().len()).sum();
         self.target.ranges.saturating_sub(assigned) * 3 * size_of::<PartitionRange>()
     }
@@ -229,11 +228,16 @@ impl ConsumerGroup {
         // Dropped topics make no room for new ones, since members can be slow to revoke them.
         let added = plan.topics.iter().filter(|id| self.target.topics.binary_search(id).is_err());
         let new_ranges = (self.target.ranges + added.count()).max(ranges);
-        if !allowance.admits(
-            old_ranges * RANGE_BYTES,
-            new_ranges * RANGE_BYTES,
-            Growth::ExistingMember,
-        ) {
+        let admits = |old, new| allowance.admits(old, new, Growth::ExistingMember);
+        // Splits and pending revocations need no room, so that a group can always rebalance. They
+        // must not add up, though.
+        let bytes = self.memory_bytes();
+        let earlier = self.target.admitted_bytes.filter(|_| !admits(0, 1));
+        let admitted_bytes = earlier.map_or(bytes, |earlier| earlier.min(bytes));
+        self.target.admitted_bytes = Some(admitted_bytes);
+        if bytes > admitted_bytes / 2 * 3
+            || !admits(old_ranges * RANGE_BYTES, new_ranges * RANGE_BYTES)
+        {
             return Err("the group's assignment exceeds the memory limit");
         }
         let mut has_changed = is_stale;

@@ -207,6 +207,26 @@ fn heaviest_groups_and_tenants_are_rejected_first() {
 }
 
 #[test]
+fn splits_that_need_no_room_do_not_add_up() {
+    let mut fixture = Fixture::new(2 << 20);
+    fixture.create_topics("t", 100, 80);
+    for member in 0..400 {
+        let pattern = if member == 0 { "t.*" } else { "x.*" };
+        fixture.heartbeat(("g", &member.to_string(), 0), pattern, 0).unwrap();
+    }
+    fixture.advance(1_000);
+    fixture.fill("small", 0);
+    for member in 1..80 {
+        // An idle member's departure pays for the ranges of another's new subscription.
+        fixture.heartbeat(("g", &(400 - member).to_string(), -1), "x.*", 0).unwrap();
+        fixture.heartbeat(("g", &member.to_string(), 0), "t.*", 0).ok();
+        fixture.advance(300);
+    }
+    let memory = fixture.groups().memory();
+    assert!(memory.used_bytes() <= memory.limit_bytes(), "{}", memory.used_bytes());
+}
+
+#[test]
 fn writes_cover_only_what_a_request_changes() {
     let mut fixture = Fixture::new(MEMORY_BYTES);
     let request = join_request("classic", vec![7; 100_000].into());
