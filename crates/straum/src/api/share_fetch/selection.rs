@@ -155,6 +155,10 @@ impl Selection {
             Self { available, capacity, allowance, transitions: Vec::new(), batches, deleted: 0 };
         selection.skip_before(readable.start);
         selection.deleted = selection.transitions.iter().map(|(it, _)| it.end - it.start).sum();
+        if capacity.total <= 1 {
+            // This record may exceed the budget, so it must not leave yet another run behind it.
+            selection.available.truncate(1);
+        }
         selection.available.retain(|(offsets, deliveries)| {
             offsets.start < readable.end
                 && (allowance.is_unused || !allowance.is_final(*deliveries))
@@ -343,6 +347,15 @@ mod tests {
     /// Selects among batches of [`HEADER_BYTES`] that have these numbers of records. The first
     /// records have been released after these numbers of deliveries.
     fn select(batches: &[u32], deliveries: &[u16], allowance: Allowance) -> Selection {
+        select_up_to(100, batches, deliveries, allowance)
+    }
+
+    fn select_up_to(
+        total: u64,
+        batches: &[u32],
+        deliveries: &[u16],
+        allowance: Allowance,
+    ) -> Selection {
         let mut engine = Engine::in_memory();
         for &count in batches {
             let header = batch::encode_header(&BatchHeader { count, ..EMPTY_HEADER }, count - 1);
@@ -357,7 +370,7 @@ mod tests {
         let readable = 0..engine.bounds("t").unwrap().high_watermark;
         let share = engine.share_partition("g", "t").unwrap();
         let read = engine.read("t", 0, u64::MAX, &mut ReadBudget::new(1 << 20, 0)).unwrap();
-        let capacity = Capacity { new: 100, total: 100 };
+        let capacity = Capacity { new: 100, total };
         let selection = Selection::new(share, &[], readable, capacity, allowance);
         selection.select(&read.fetch().unwrap(), Vec::new(), &Decompressor::new(0))
     }
@@ -391,5 +404,12 @@ mod tests {
     fn final_attempts_are_passed_over_after_another_partition() {
         let used = Allowance { is_unused: false, ..UNUSED };
         assert_eq!(select(&[2], &[FINAL], used).transitions, [(1..2, Acquire(0))]);
+    }
+
+    #[test]
+    fn final_attempts_are_not_passed_over_beyond_the_memory_budget() {
+        let used = Allowance { is_unused: false, ..UNUSED };
+        assert_eq!(select_up_to(1, &[2], &[FINAL, 1], used).transitions, []);
+        assert_eq!(select_up_to(1, &[2], &[1, 1], used).transitions, [(0..1, Acquire(1))]);
     }
 }
