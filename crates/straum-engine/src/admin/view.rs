@@ -421,14 +421,18 @@ impl<'a> Catalog<'a> {
         Ok(())
     }
 
-    /// An unreadable segment counts like the one before it, unless a broker has written since.
+    /// An unreadable segment counts like the one before it, unless that is its replacement or a
+    /// broker has written since.
     fn is_incomplete(&mut self, index: usize) -> Result<bool> {
         if let Some(sorted) = self.get(self.ids[index])? {
             return Ok(sorted.trailer.is_incomplete);
         }
         let previous = self.get(self.ids[index.saturating_sub(1)])?;
+        let (first, _) = self.ids[index];
+        let previous =
+            previous.filter(|it| it.header.first_position == first || it.end().position <= first);
         Ok(previous.is_some_and(|sorted| sorted.trailer.is_incomplete)
-            && !self.has_commands(self.ids[index].0..Position::MAX)?)
+            && !self.has_commands(first..Position::MAX)?)
     }
 
     fn has_commands(&self, positions: Range<Position>) -> Result<bool> {
@@ -595,8 +599,13 @@ impl<'a> Catalog<'a> {
         snapshot: Option<SortedSegment>,
         end: Position,
     ) -> Result<Vec<Part>> {
-        let mut parts = Vec::new();
-        for listed in segment_list(state).segments {
+        let (mut parts, list) = (Vec::new(), segment_list(state).segments);
+        // What an interrupted copy has merged can end inside a segment that replaced its output.
+        let is_boundary = |position: Position| {
+            let mut ends = list.iter().map(|listed| listed.sorted.trailer.end_position);
+            ends.find(|end| *end >= position).is_none_or(|end| end == position)
+        };
+        for listed in &list {
             let id = segment_id(&listed.sorted);
             if id.0 >= end || parts.last().is_some_and(|last: &Part| id.0 < last.positions.end) {
                 continue;
@@ -609,13 +618,14 @@ impl<'a> Catalog<'a> {
                 && let Some(merged) = self.repaired_original(id.0)?.or(self.get(other)?)
                 && merged.trailer.end_position >= listed.sorted.trailer.end_position
                 && merged.trailer.end_position <= end
+                && is_boundary(merged.trailer.end_position)
             {
                 let is_corrupt = is_current && self.get(id)?.is_none();
                 parts.push(Part { is_corrupt, ..Part::from_segment(merged) });
                 continue;
             }
             let is_corrupt = !is_listed && self.get(id)?.is_none();
-            let data_objects = Some(listed.data_objects);
+            let data_objects = Some(listed.data_objects.clone());
             parts.push(Part { data_objects, is_corrupt, ..Part::from_segment(listed.sorted) });
         }
         let mut position = match (parts.last(), self.storage, self.ids.first()) {

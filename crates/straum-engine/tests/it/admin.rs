@@ -361,6 +361,26 @@ fn campaign_on_backups() {
     }
 }
 
+#[test]
+fn repair_of_a_backup_without_readable_snapshots_can_be_resumed() {
+    let (source, mut journal, _) = populate(false, 14, 0);
+    journal.append(&topic_log(1, 0), b"p0");
+    let backup = Location::new(true, &Files::new());
+    copy(&source, &backup).unwrap();
+    let mut files = backup.files();
+    let segments = files.iter_mut().filter(|it| it.0.starts_with("segment/"));
+    segments.rev().take(2).for_each(|(_, bytes)| bytes.truncate(9));
+    for writes in 0..6 {
+        let corrupt = Location::new(true, &files);
+        corrupt.fail_after_writes(writes);
+        assert!(try_repair(&corrupt).is_err());
+        corrupt.fail_after_writes(i64::MAX);
+        repair(&corrupt);
+        let repaired = corrupt.start(false).unwrap().contents();
+        assert!(repaired.records().eq(journal.contents().records()), "{writes} writes");
+    }
+}
+
 /// Checks that the repair of a backup keeps one of two versions, apart from what it reports.
 fn check_backup(location: &Location, versions: [&Contents; 2]) {
     let report = match admin::verify(&location.storage(), &format(), &|_, _| ()) {
