@@ -60,7 +60,13 @@ impl<'a> AdminOperation<'a> {
     pub(super) async fn start(call: &'a ApiCall, timeout_ms: i32) -> Result<Self, CloseConnection> {
         let timeout_ms = timeout_ms.clamp(MIN_TIMEOUT_MS, MAX_TIMEOUT_MS).unsigned_abs();
         let deadline = Instant::now() + Duration::from_millis(timeout_ms.into());
-        Ok(Self { call, image: call.read_barrier().await?, deadline })
+        let (started_at, image) = (Instant::now(), call.read_barrier().await?);
+        if started_at.elapsed() > MAX_RETRIED_ATTEMPT
+            && call.context.producer_history.disconnected.initialized()
+        {
+            return Err(CloseConnection("the client has abandoned a delayed request".into()));
+        }
+        Ok(Self { call, image, deadline })
     }
 
     /// Returns the metadata image as of the read barrier.
