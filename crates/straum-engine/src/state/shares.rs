@@ -111,7 +111,7 @@ impl SharePartition {
 
     /// Returns how many records can be acquired, given the group's
     /// [allowance](crate::Engine::in_flight_allowance). However scarce memory is, the records can
-    /// be worked off one at a time.
+    /// be worked off one at a time, in order.
     pub fn affordable_count(&self, allowance: u64) -> u64 {
         allowance.max(u64::from(self.in_flight == self.available))
     }
@@ -173,24 +173,42 @@ impl SharePartition {
         end.is_some_and(|end| end >= offsets.end)
     }
 
+    /// Returns the lowest offset that can be acquired, from `offset` on.
+    fn first_available(&self, offset: Offset) -> Offset {
+        let mut runs = self.overlapping(&(offset..Offset::MAX));
+        let first = runs.find(|run| run.state == RecordState::Available);
+        first.map_or(self.next_offset, |run| run.offsets.start).max(offset)
+    }
+
     /// Checks that all transitions are allowed. The error is the command's outcome.
     fn check(
         &self,
         ranges: ShareRanges<'_>,
         session: u64,
         max_in_flight: u64,
-        affordable: u64,
+        allowance: u64,
     ) -> Result<(), Outcome> {
         let (mut next_offset, mut in_flight) = (self.next_offset, self.in_flight);
         let (mut acquired, mut result) = (0_u64, Ok(()));
+        let affordable = self.affordable_count(allowance);
+        // Beyond the budget, no record may be passed over, since that would split its run.
+        let mut only_offset = (allowance == 0).then(|| self.first_available(0));
         for (offsets, transition) in ranges.iter() {
             let count = offsets.end - offsets.start;
             if matches!(transition, Transition::Acquire(_)) {
                 acquired = acquired.saturating_add(count);
             }
             let is_allowed = match transition {
-                Transition::Skip => offsets.start <= next_offset,
+                Transition::Skip => {
+                    if only_offset.is_some_and(|only| offsets.contains(&only)) {
+                        only_offset = Some(self.first_available(offsets.end));
+                    }
+                    offsets.start <= next_offset
+                }
                 Transition::Acquire(_) if acquired > affordable => false,
+                Transition::Acquire(_) if only_offset.is_some_and(|it| it != offsets.start) => {
+                    false
+                }
                 Transition::Acquire(0) => {
                     in_flight = in_flight.saturating_add(count);
                     offsets.start == next_offset && in_flight <= max_in_flight
@@ -359,8 +377,7 @@ impl State {
                 let lock =
                     Arc::new(ShareLock { id: self.last_version, session, member: member.into() });
                 self.change_share_partition(&key, |share| {
-                    let affordable = share.affordable_count(allowance);
-                    share.check(ranges, session, rules.max_in_flight.into(), affordable)?;
+                    share.check(ranges, session, rules.max_in_flight.into(), allowance)?;
                     Ok(share.apply(ranges.iter(), Some(&lock), rules))
                 })
             }

@@ -87,3 +87,25 @@ fn crash_keeps_a_prefix_of_the_commands_with_exactly_its_dead_letters() {
     assert!(changes > 500 && engine.bounds("dlq").is_some(), "only {changes} commands succeeded");
     assert_eq!(engine.share_partitions_from("", "").count(), 0, "the topic is deleted");
 }
+
+#[test]
+fn only_the_first_available_record_can_be_acquired_beyond_the_budget() {
+    use Transition::{Acquire, Release, Skip};
+    let (mut engine, mut buffer) = (Engine::in_memory(), Vec::new());
+    let seek = ShareAction::Seek { offset: 0, if_absent: true };
+    let command = ShareCommand { group: "g", log: "log", action: seek };
+    engine.apply(&Command::Share(command)).unwrap();
+    for (budget, transitions, succeeds) in [
+        (99, &[(0..9, Acquire(0))][..], true),
+        (0, &[(0..9, Release)], true),
+        (0, &[(4..5, Acquire(1))], false),
+        (0, &[(9..10, Acquire(0))], false),
+        (0, &[(1..4, Skip), (4..5, Acquire(1))], false),
+        (0, &[(0..4, Skip), (4..5, Acquire(1))], true),
+    ] {
+        let ranges = ShareRanges::encode(transitions, &mut buffer);
+        let action = ShareAction::Update { member: "m", session: 1, rules: RULES, budget, ranges };
+        let outcome = engine.apply(&Command::Share(ShareCommand { action, ..command })).unwrap();
+        assert_eq!(outcome != Outcome::InvalidRecordState, succeeds, "{transitions:?}");
+    }
+}

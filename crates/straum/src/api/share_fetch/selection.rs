@@ -156,7 +156,7 @@ impl Selection {
         selection.skip_before(readable.start);
         selection.deleted = selection.transitions.iter().map(|(it, _)| it.end - it.start).sum();
         if capacity.total <= 1 {
-            // This record may exceed the budget, so it must not leave yet another run behind it.
+            // Beyond the budget, the engine rejects any record but the first.
             selection.available.truncate(1);
         }
         selection.available.retain(|(offsets, deliveries)| {
