@@ -147,8 +147,10 @@ pub(super) struct Replay<'a> {
     has_rejection: bool,
     /// Whether the last entry has a command whose appends depend on the state.
     has_conditional_append: bool,
-    /// The register versions that lost entries assigned.
+    /// The register versions that lost entries assigned, or that the replay has assigned differently.
     lost_versions: Vec<Range<RegisterVersion>>,
+    /// The latest register version before the last entry, until that is settled.
+    version_before_entry: Option<RegisterVersion>,
     /// The latest register version before the last lost entry.
     stale_version: RegisterVersion,
     /// The transactions that a lost entry may have ended or fenced, with their producer and number:
@@ -188,6 +190,7 @@ impl<'a> Replay<'a> {
             has_rejection: false,
             has_conditional_append: false,
             lost_versions: Vec::new(),
+            version_before_entry: None,
             stale_version: 0,
             interrupted: BTreeMap::new(),
             doubtful_ends: Vec::new(),
@@ -288,6 +291,7 @@ impl<'a> Replay<'a> {
 
     fn apply(&mut self, entry: &Entry<'_>) {
         self.state.set_time(entry.time_ms);
+        self.version_before_entry = Some(self.state.last_version);
         for group in &entry.groups {
             if self.state.instances.is_applied(group.instance, group.number) {
                 continue;
@@ -470,7 +474,8 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Attaches the prefixes whose `Compact` command is lost, and notes if some may be lost too.
+    /// Attaches the prefixes whose `Compact` command is lost or was rejected in the replay, and
+    /// notes if some may be lost too.
     fn restore_remaining_prefixes(&mut self) {
         for prefix in self.state.unattached_prefixes().map(str::to_owned).collect::<Vec<_>>() {
             if let Some((name, _)) = prefix.split_once(COMPACTED_PREFIX)
@@ -599,9 +604,12 @@ impl<'a> Replay<'a> {
                 None => _ = self.unnamed_ends.insert(name_crc, next_offset),
             }
         }
+        let version_before = self.version_before_entry.take().unwrap_or(self.state.last_version);
         if let Some(effects) = effects.filter(|_| self.is_degraded && !self.is_forked) {
-            let lost = self.state.last_version + 1..effects.last_version + 1;
-            self.lost_versions.extend((!lost.is_empty()).then_some(lost));
+            // A write that is rejected only now shifts the versions of the entry's later writes.
+            if self.state.last_version < effects.last_version {
+                self.lost_versions.push(version_before + 1..effects.last_version + 1);
+            }
             self.state.last_version = effects.last_version;
         }
         if let Some(effects) = effects.filter(|_| !self.is_degraded) {
@@ -668,9 +676,7 @@ impl<'a> Replay<'a> {
         if self.findings.has_unknown_losses {
             self.reserve_known_offsets();
         }
-        if self.first_gap.is_some() || self.findings.has_unknown_losses {
-            self.restore_remaining_prefixes();
-        }
+        self.restore_remaining_prefixes();
         self.forget_undecided_transactions();
         let versions = self.state.registers.iter_from(Box::default());
         let newest = versions.map(|(_, register)| register.version).max().unwrap_or(0);

@@ -1125,6 +1125,28 @@ fn lost_compaction_does_not_cost_the_records_that_it_has_kept() {
 }
 
 #[test]
+fn write_that_only_the_replay_rejects_does_not_undo_unrelated_ones() {
+    let (location, mut journal, _) = populate(false, 14, 0);
+    let set = |name, value| Command::SetRegister { name, value };
+    journal.write(&[set("a", Some(b"old"))]);
+    journal.write(&[set("a", None), set("LOST", None)]);
+    let Journal::Disk(engine) = &mut journal else { unreachable!() };
+    for entry in [&[("a", b"1"), ("b", b"1"), ("c", b"1")][..], &[("b", b"2")]] {
+        for (name, value) in entry {
+            let mut batch = straum_engine::WriteBatch::from(set(name, Some(*value)));
+            batch.require_version(name, engine.register(name).map_or(0, |(version, _)| version));
+            engine.write(&batch).unwrap();
+        }
+        engine.sync(system::now()).unwrap();
+    }
+    let corrupt = destroy(&location, ".wal", b"LOST");
+
+    repair(&corrupt);
+
+    assert_eq!(corrupt.start(false).unwrap().engine().register("b").unwrap().1, b"2");
+}
+
+#[test]
 fn abandoned_compaction_does_not_replace_a_log_with_a_lost_payload() {
     let (location, mut journal, _) = populate(true, 14, 0);
     let log = &topic_log(1, 0);
