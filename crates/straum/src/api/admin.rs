@@ -28,6 +28,9 @@ const MIN_TIMEOUT_MS: i32 = 5_000;
 /// made the change at another broker, and then undone it.
 const MAX_RETRIED_ATTEMPT: Duration = Duration::from_secs(3);
 
+/// For the same reason, this is the timeout of the read barrier if the client has disconnected.
+const ABANDONED_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// The maximum number of changes in flight per request.
 const MAX_CONCURRENT_CHANGES: usize = 2_000;
 
@@ -61,10 +64,9 @@ impl<'a> AdminOperation<'a> {
         let timeout_ms = timeout_ms.clamp(MIN_TIMEOUT_MS, MAX_TIMEOUT_MS).unsigned_abs();
         let deadline = Instant::now() + Duration::from_millis(timeout_ms.into());
         let (started_at, image) = (Instant::now(), call.read_barrier().await?);
-        if started_at.elapsed() > MAX_RETRIED_ATTEMPT
-            && call.context.producer_history.disconnected.initialized()
-        {
-            return Err(CloseConnection("the client has abandoned a delayed request".into()));
+        let has_left = call.context.producer_history.disconnected.initialized();
+        if Instant::now() > if has_left { started_at + ABANDONED_TIMEOUT } else { deadline } {
+            return Err(CloseConnection("the request timed out waiting for the journal".into()));
         }
         Ok(Self { call, image, deadline })
     }

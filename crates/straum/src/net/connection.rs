@@ -396,6 +396,9 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
         if mute.until().is_some() {
             let _blocked = self.allow_eviction_while_idle();
             Box::pin(mute.wait()).await;
+            if self.is_next_request_abandoned(server) {
+                return Ok(None);
+            }
         }
         let length = usize::try_from(self.buffer.get_i32()).unwrap_or(usize::MAX);
         if length > MAX_FRAME_BYTES {
@@ -427,6 +430,14 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
                 .map_err(io::Error::from)??
         };
         Ok(Some((self.read_body(length).await?, memory)))
+    }
+
+    /// Returns whether the client is known to have disconnected. It may since have repeated the
+    /// request elsewhere, and moved on. A producer with `acks=0` does not wait, though.
+    fn is_next_request_abandoned(&mut self, server: &ServerState) -> bool {
+        let is_open = self.buffer_at_least(FIRST_READ_BYTES, server).now_or_never();
+        matches!(is_open, Some(Ok(false) | Err(_)))
+            && !self.buffer[4..].starts_with(&(ApiKey::Produce as i16).to_be_bytes())
     }
 
     /// Lets the connection be evicted until the guard is dropped, if its history is large.

@@ -332,3 +332,17 @@ fn throttle_metrics_are_bounded_and_well_formed() {
     let text = metrics.to_open_metrics();
     assert!(text.len() < 500_000 && text.contains("client_id=\"2499___xxx"));
 }
+
+#[test]
+fn muted_deletion_is_dropped_if_its_client_has_left() {
+    let mut simulation = Simulation::start_balanced(1);
+    let (mut admin, mut muted) = (simulation.client(1), simulation.client(1));
+    simulation.wait_for(async move {
+        admin.create_topic("t", 1, &[]).await;
+        assert_eq!(alter(&mut admin, &[("client-id", None)], &[(MUTATION, Some(5.0))]).await, 0);
+        assert!(muted.call(&create_topic("large", 200), 4).await.throttle_time_ms > 0);
+        muted.send(&encode_frame(&delete_topic("t"), 4, 1)).await;
+    });
+    simulation.advance(Duration::from_mins(1));
+    assert!(simulation.server(1).broker.image().topic("t").is_some());
+}
