@@ -19,13 +19,16 @@ use straum_engine::WriteBatch;
 use super::admin::MAX_CHANGES_PER_WRITE;
 use super::admin::{AdminOperation, ApiError, MAX_TIMEOUT_MS, check_change_count};
 use super::call::{ApiCall, CloseConnection, RequestContext};
-use super::{error_code_and_message, size_limited_write_batch, to_api_error};
+use super::{error_code_and_message, to_api_error};
 use crate::audit::AuditedChange;
 use crate::metadata::credentials::{
     self, MAX_ITERATIONS, MIN_ITERATIONS, ScramCredential, ScramMechanism, ScramUsers,
 };
 use crate::metadata::image::MetadataImage;
 use crate::metadata::registers;
+
+/// The maximum size of a request's commands, in bytes. Its conditions repeat each name twice more.
+const MAX_COMMAND_BYTES: usize = 1 << 20;
 
 /// A mechanism and its new credential, or `None` to delete the credential.
 type CredentialChange = (ScramMechanism, Option<ScramCredential>);
@@ -90,7 +93,7 @@ fn plan_changes<'a>(
     request: &'a AlterUserScramCredentialsRequest,
     context: &RequestContext,
 ) -> (WriteBatch, UserResults<'a>) {
-    let mut batch = size_limited_write_batch();
+    let mut batch = WriteBatch::with_limit(MAX_COMMAND_BYTES);
     if let Err(error) = context.authorizer(image).authorize_user_changes() {
         let names: BTreeSet<_> = user_names(request).collect();
         return (batch, names.into_iter().map(|name| (name, Err(to_api_error(error)))).collect());
