@@ -5,7 +5,6 @@ use kafka_protocol::messages::alter_configs_response::AlterConfigsResourceRespon
 use kafka_protocol::messages::{AlterConfigsRequest, AlterConfigsResponse};
 
 use super::call::{ApiCall, CloseConnection};
-use super::describe_configs::BROKER_RESOURCE;
 use super::error_code_and_message;
 use super::incremental_alter_configs::{ConfigAlteration, alter_configs, require_value};
 use crate::metadata::configs::ConfigChange;
@@ -22,9 +21,7 @@ pub(crate) async fn handle(
             ))
         });
         let resource = (resource.resource_type, &*resource.resource_name);
-        // In Kafka, replacing one broker's configs leaves the cluster's retention as it is.
-        let resets_others = resource.0 != BROKER_RESOURCE || resource.1.is_empty();
-        ConfigAlteration { resource, resets_others, changes: changes.collect() }
+        ConfigAlteration { resource, resets_others: true, changes: changes.collect() }
     });
     let alterations: Vec<_> = alterations.collect();
     let results = alter_configs(&call, &alterations, request.validate_only).await?;

@@ -20,6 +20,7 @@ use crate::audit::{self, AuditedChange};
 use crate::broker::Broker;
 use crate::metadata::acls::Resource;
 use crate::metadata::cluster_name::{self, CLUSTER_NAME_CONFIG};
+use crate::metadata::config_defs::CLEANER_ENABLE;
 use crate::metadata::config_defs::{CONFIG_DEFS, ConfigDef};
 use crate::metadata::configs::{ConfigChange, ConfigError, ConfigMap, TopicConfigs};
 use crate::metadata::group_configs::GroupConfigs;
@@ -183,6 +184,9 @@ fn plan_alteration(
             authorizer.authorize_cluster().map_err(to_api_error)?;
             if !name.is_empty() {
                 validate_broker_id(node_id, name)?;
+                if alteration.resets_others {
+                    require_retention_configs(image, changes)?;
+                }
             }
             plan_broker_configs(image, changes, alteration.resets_others)
         }
@@ -202,6 +206,25 @@ fn plan_alteration(
         };
         (code, error.to_string())
     })
+}
+
+/// Checks that replacing one broker's configs resets none that decide what the cluster retains. In
+/// Kafka it would not, since a broker's configs are separate from the cluster's.
+fn require_retention_configs(
+    image: &MetadataImage,
+    changes: &[(&str, ConfigChange<'_>)],
+) -> Result<(), ApiError> {
+    let is_reset = |name: &&String| {
+        (name.contains(".retention.") || *name == "log.cleanup.policy" || *name == CLEANER_ENABLE)
+            && changes.iter().all(|(changed, _)| changed != name)
+    };
+    let Some(name) = image.broker_configs().dynamic_configs.keys().find(is_reset) else {
+        return Ok(());
+    };
+    let reason = format!(
+        "the request would reset {name} for the whole cluster: include it, or name no broker"
+    );
+    Err((ResponseError::InvalidRequest, reason))
 }
 
 fn plan_topic_configs(
