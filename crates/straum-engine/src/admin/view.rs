@@ -9,7 +9,7 @@ use super::entries::{JournalItem, get_entry, is_anchor, read_entries};
 use super::replay::{Findings, INTERRUPTED, Replay};
 use super::storage::{Listing, SegmentId, Storage, StoredEntry, segment_location};
 use super::{AdminError, Damage, RecordFormat, Result, io_error};
-use crate::command::COMPACTED_PREFIX;
+use crate::command::{COMPACTED_PREFIX, Command};
 use crate::disk::recovery::{open_segment, read_header};
 use crate::files::names::{UNDO_FILE, sorted_segment_name, wal_segment_name};
 use crate::files::open_error::OpenError;
@@ -164,7 +164,7 @@ impl View {
             replay.handle(JournalItem::Damage(Damage::new(name, "is missing")));
             replay.handle(JournalItem::OpenEnd);
         }
-        if extent == Extent::Truncated {
+        if extent == Extent::Truncated || catalog.may_end_early(&parts, is_exact)? {
             replay.handle(JournalItem::OpenEnd);
         }
         if is_exact {
@@ -350,11 +350,35 @@ impl<'a> Catalog<'a> {
             }
             Err(error) => {
                 self.report(error)?;
-                self.salvage(id)
+                self.find_listed(id)?.or_else(|| self.salvage(id))
             }
         };
         self.segments.insert(id, sorted);
         Ok(sorted)
+    }
+
+    /// Takes the trailer of a bucket's newest segment from the entry that lists it. No snapshot has
+    /// that list yet.
+    fn find_listed(&self, id: SegmentId) -> Result<Option<SortedSegment>> {
+        if matches!(self.storage, Storage::Directory(_)) || self.ids.last() != Some(&id) {
+            return Ok(None);
+        }
+        let (mut found, positions) = (None, id.0..Position::MAX);
+        read_entries(self.storage, self.listing, self.journal_id, positions, &mut |item| {
+            let JournalItem::Entry(_, entry, _) = item else { return Ok(()) };
+            let batches = entry.groups.iter().flat_map(|group| group.write_batches());
+            for command in batches.flat_map(|batch| batch.commands) {
+                if let Command::SetRegister { name: SEGMENT_LIST_REGISTER, value: Some(list) } =
+                    command
+                    && let Some(list) = SegmentList::decode(list)
+                {
+                    let mut segments = list.segments.iter().map(|listed| listed.sorted);
+                    found = segments.rfind(|sorted| segment_id(sorted) == id).or(found);
+                }
+            }
+            Ok(())
+        })?;
+        Ok(found)
     }
 
     /// Reconstructs the trailer of a file. A bucket needs no such thing, since its segment list has
@@ -542,6 +566,21 @@ impl<'a> Catalog<'a> {
         read_entries(self.storage, self.listing, self.journal_id, positions, &mut |item| {
             replay.handle(item);
             Ok(())
+        })
+    }
+
+    /// Returns whether the newest segment that a broker wrote is lost, and with it the evidence of
+    /// how far the journal had reached.
+    fn may_end_early(&mut self, parts: &[Part], is_exact: bool) -> Result<bool> {
+        // A segment is rewritten only once it has a successor.
+        let is_rewritten =
+            |it: &Arc<SortedSegment>| !it.has_snapshot() && !it.trailer.is_incomplete;
+        if !is_exact && parts.last().and_then(Part::segment).is_some_and(is_rewritten) {
+            return Ok(true);
+        }
+        Ok(match (self.storage, self.ids.last().copied()) {
+            (Storage::Bucket(_), Some(id @ (_, 0))) => self.get(id)?.is_none(),
+            _ => false,
         })
     }
 

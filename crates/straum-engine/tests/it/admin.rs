@@ -1147,6 +1147,22 @@ fn write_that_only_the_replay_rejects_does_not_undo_unrelated_ones() {
 }
 
 #[test]
+fn journal_that_ends_inside_an_unreadable_segment_has_unknown_losses() {
+    let (location, mut journal, _) = populate(true, 14, 0);
+    let mut files = location.files();
+    while journal.listed_segments().is_empty() {
+        journal.append(&topic_log(1, 0), b"p0");
+    }
+    let mut complete = location.files();
+    let (name, bytes) = complete.iter_mut().find(|it| it.0.starts_with("segment/")).unwrap();
+    bytes.truncate(9);
+    files.insert(name.clone(), bytes.clone());
+
+    assert!(verify(&Location::new(true, &files)).has_unknown_losses);
+    assert!(!verify(&Location::new(true, &complete)).has_unknown_losses);
+}
+
+#[test]
 fn abandoned_compaction_does_not_replace_a_log_with_a_lost_payload() {
     let (location, mut journal, _) = populate(true, 14, 0);
     let log = &topic_log(1, 0);
