@@ -225,6 +225,9 @@ impl ConsumerGroup {
     fn upsert_member(&mut self, info: MemberInfo, is_joining: bool, now_ms: u64) {
         let member_count = self.members.len();
         let (member, previous) = self.members.upsert(info, now_ms);
+        if previous.as_ref().is_none_or(|it| it.memory_bytes() < member.info().memory_bytes()) {
+            self.target.admitted_bytes = None;
+        }
         if is_joining {
             let ConsumerState { target, status, .. } = mem::take(&mut member.state);
             member.state = ConsumerState { target, status, ..ConsumerState::default() };

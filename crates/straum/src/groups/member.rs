@@ -135,7 +135,7 @@ impl MemberInfo {
     }
 
     /// Returns the memory of the strings, here and in the register.
-    fn memory_bytes(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         let strings: usize = self.lengths().map(|length| allocated_bytes(length) + length).sum();
         strings + allocated_bytes(size_of_val(&*self.protocols))
     }

@@ -48,8 +48,9 @@ pub(super) struct TargetState {
     ranges: usize,
     /// The number of members for which it was computed, or 0 if that is not known.
     member_count: usize,
-    /// The group's least memory, in bytes, since it last had room to grow.
-    admitted_bytes: Option<usize>,
+    /// The group's least memory, in bytes, since it last had room to grow. `None` if it had room
+    /// for its last change.
+    pub(super) admitted_bytes: Option<usize>,
     /// Whether members or subscriptions have changed since the last job began.
     is_stale: bool,
     /// Whether the subscribed topics have outgrown a limit, so that only `topics` are assigned.
@@ -232,10 +233,9 @@ impl ConsumerGroup {
         // Splits and pending revocations need no room, so that a group can always rebalance. They
         // must not add up, though.
         let bytes = self.memory_bytes();
-        let earlier = self.target.admitted_bytes.filter(|_| !admits(0, 1));
-        let admitted_bytes = earlier.map_or(bytes, |earlier| earlier.min(bytes));
-        self.target.admitted_bytes = Some(admitted_bytes);
-        if bytes > admitted_bytes / 2 * 3
+        let least_bytes = self.target.admitted_bytes.unwrap_or(bytes).min(bytes);
+        self.target.admitted_bytes = (!admits(0, 1)).then_some(least_bytes);
+        if self.target.admitted_bytes.is_some_and(|admitted| bytes > admitted / 2 * 3)
             || !admits(old_ranges * RANGE_BYTES, new_ranges * RANGE_BYTES)
         {
             return Err("the group's assignment exceeds the memory limit");
