@@ -184,7 +184,8 @@ impl fmt::Display for AdminError {
             Self::CorruptSource(damage) => write!(f, "the source has lost data: {damage}"),
             Self::CorruptDestination(damage) => write!(f, "the destination is corrupt: {damage}"),
             Self::ForeignDestination => f.write_str(
-                "the destination holds another cluster, or a copy that a broker has written to",
+                "the destination is not an earlier copy of this source (a restored cluster is a new \
+                 source), or a broker has written to it",
             ),
             Self::DivergedSource => {
                 f.write_str("the source was rolled back or replaced since the last copy")

@@ -103,7 +103,7 @@ impl<W: Write> Printer<W> {
             }
             None => writeln!(
                 out,
-                "Nothing was changed. Restore a backup, or stop all brokers and run:\n  straum storage repair {location} --accept-data-loss"
+                "Nothing was changed. Restore a backup, or stop all brokers and run `straum storage repair --accept-data-loss` on the same location"
             ),
         }
     }
