@@ -18,7 +18,7 @@ use crate::identity::JournalId;
 use crate::objects::location::ObjectLocation;
 use crate::offset::{MAX_OFFSET, Position};
 use crate::predecessor::JournalEnd;
-use crate::shared::format::{FormatError, decode_entry, entry_checksum};
+use crate::shared::format::{CommitGroup, FormatError, decode_entry, entry_checksum};
 use crate::shared::segments::{DataObjectRange, SEGMENT_LIST_REGISTER, SegmentList};
 use crate::sorted::file::SortedSegment;
 use crate::state::State;
@@ -366,7 +366,7 @@ impl<'a> Catalog<'a> {
         let (mut found, positions) = (None, id.0..Position::MAX);
         read_entries(self.storage, self.listing, self.journal_id, positions, &mut |item| {
             let JournalItem::Entry(_, entry, _) = item else { return Ok(()) };
-            let batches = entry.groups.iter().flat_map(|group| group.write_batches());
+            let batches = entry.groups.iter().flat_map(CommitGroup::write_batches);
             for command in batches.flat_map(|batch| batch.commands) {
                 if let Command::SetRegister { name: SEGMENT_LIST_REGISTER, value: Some(list) } =
                     command
@@ -638,13 +638,13 @@ impl<'a> Catalog<'a> {
         snapshot: Option<SortedSegment>,
         end: Position,
     ) -> Result<Vec<Part>> {
-        let (mut parts, list) = (Vec::new(), segment_list(state).segments);
+        let (mut parts, segments) = (Vec::new(), segment_list(state).segments);
         // What an interrupted copy has merged can end inside a segment that replaced its output.
         let is_boundary = |position: Position| {
-            let mut ends = list.iter().map(|listed| listed.sorted.trailer.end_position);
+            let mut ends = segments.iter().map(|listed| listed.sorted.trailer.end_position);
             ends.find(|end| *end >= position).is_none_or(|end| end == position)
         };
-        for listed in &list {
+        for listed in &segments {
             let id = segment_id(&listed.sorted);
             if id.0 >= end || parts.last().is_some_and(|last: &Part| id.0 < last.positions.end) {
                 continue;
