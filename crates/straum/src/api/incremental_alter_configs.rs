@@ -20,7 +20,6 @@ use crate::audit::{self, AuditedChange};
 use crate::broker::Broker;
 use crate::metadata::acls::Resource;
 use crate::metadata::cluster_name::{self, CLUSTER_NAME_CONFIG};
-use crate::metadata::config_defs::CLEANER_ENABLE;
 use crate::metadata::config_defs::{CONFIG_DEFS, ConfigDef};
 use crate::metadata::configs::{ConfigChange, ConfigError, ConfigMap, TopicConfigs};
 use crate::metadata::group_configs::GroupConfigs;
@@ -185,7 +184,7 @@ fn plan_alteration(
             if !name.is_empty() {
                 validate_broker_id(node_id, name)?;
                 if alteration.resets_others {
-                    require_retention_configs(image, changes)?;
+                    require_all_dynamic_configs(image, changes)?;
                 }
             }
             plan_broker_configs(image, changes, alteration.resets_others)
@@ -208,16 +207,13 @@ fn plan_alteration(
     })
 }
 
-/// Checks that replacing one broker's configs resets none that decide what the cluster retains. In
-/// Kafka it would not, since a broker's configs are separate from the cluster's.
-fn require_retention_configs(
+/// Checks that replacing one broker's configs resets none of the cluster's, such as the retention.
+/// In Kafka it would not, since the two are separate.
+fn require_all_dynamic_configs(
     image: &MetadataImage,
     changes: &[(&str, ConfigChange<'_>)],
 ) -> Result<(), ApiError> {
-    let is_reset = |name: &&String| {
-        (name.contains(".retention.") || *name == "log.cleanup.policy" || *name == CLEANER_ENABLE)
-            && changes.iter().all(|(changed, _)| changed != name)
-    };
+    let is_reset = |name: &&String| changes.iter().all(|(changed, _)| changed != name);
     let Some(name) = image.broker_configs().dynamic_configs.keys().find(is_reset) else {
         return Ok(());
     };

@@ -41,10 +41,11 @@ async fn replace(
 }
 
 #[tokio::test]
-async fn replacing_the_configs_of_one_broker_keeps_the_retention_of_the_cluster() {
-    let (client, name) = (&mut Client::new(&in_memory_server()), "log.retention.ms");
-    assert_eq!(set(client, (BROKER, ""), name, "-1").await, 0);
-    for (broker, code, expected) in [("1", InvalidRequest.code(), "-1"), ("", 0, "604800000")] {
+async fn replacing_the_configs_of_one_broker_keeps_those_of_the_cluster() {
+    let (client, name) =
+        (&mut Client::new(&in_memory_server()), "log.cleaner.min.compaction.lag.ms");
+    assert_eq!(set(client, (BROKER, ""), name, "9").await, 0);
+    for (broker, code, expected) in [("1", InvalidRequest.code(), "9"), ("", 0, "0")] {
         assert_eq!(replace(client, (BROKER, broker), &[("num.partitions", Some("2"))]).await, code);
         assert_eq!(describe_configs(client, BROKER, "1").await[name].0, expected);
     }
