@@ -396,7 +396,8 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
         if mute.until().is_some() {
             let _blocked = self.allow_eviction_while_idle();
             Box::pin(mute.wait()).await;
-            if self.is_next_request_abandoned(server) {
+            self.drop_abandoned_requests(server);
+            if self.buffer.is_empty() {
                 return Ok(None);
             }
         }
@@ -432,12 +433,23 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
         Ok(Some((self.read_body(length).await?, memory)))
     }
 
-    /// Returns whether the client is known to have disconnected. It may since have repeated the
-    /// request elsewhere, and moved on. A producer with `acks=0` does not wait, though.
-    fn is_next_request_abandoned(&mut self, server: &ServerState) -> bool {
-        let is_open = self.buffer_at_least(FIRST_READ_BYTES, server).now_or_never();
-        matches!(is_open, Some(Ok(false) | Err(_)))
-            && !self.buffer[4..].starts_with(&(ApiKey::Produce as i16).to_be_bytes())
+    /// Drops the buffered requests of a client that is known to have disconnected. It may since have
+    /// repeated them elsewhere, and moved on. A producer with `acks=0` does not wait, though.
+    fn drop_abandoned_requests(&mut self, server: &ServerState) {
+        if let None | Some(Ok(true)) = self.buffer_at_least(FIRST_READ_BYTES, server).now_or_never()
+        {
+            return;
+        }
+        let mut rest = &mem::take(&mut self.buffer)[..];
+        while let Ok(length) = rest.try_get_u32()
+            && let Some((body, later)) = rest.split_at_checked(length as usize)
+        {
+            if body.starts_with(&(ApiKey::Produce as i16).to_be_bytes()) {
+                self.buffer.put_u32(length);
+                self.buffer.put(body);
+            }
+            rest = later;
+        }
     }
 
     /// Lets the connection be evicted until the guard is dropped, if its history is large.

@@ -334,7 +334,7 @@ fn throttle_metrics_are_bounded_and_well_formed() {
 }
 
 #[test]
-fn muted_deletion_is_dropped_if_its_client_has_left() {
+fn muted_requests_other_than_produce_are_dropped_if_their_client_has_left() {
     let mut simulation = Simulation::start_balanced(1);
     let (mut admin, mut muted) = (simulation.client(1), simulation.client(1));
     simulation.wait_for(async move {
@@ -342,7 +342,11 @@ fn muted_deletion_is_dropped_if_its_client_has_left() {
         assert_eq!(alter(&mut admin, &[("client-id", None)], &[(MUTATION, Some(5.0))]).await, 0);
         assert!(muted.call(&create_topic("large", 200), 4).await.throttle_time_ms > 0);
         muted.send(&encode_frame(&delete_topic("t"), 4, 1)).await;
+        let produce = produce_request("t", vec![(0, batch(NON_IDEMPOTENT, &[(1, None, "v")]))]);
+        muted.send(&encode_frame(&produce.with_acks(0), 9, 2)).await;
+        muted.send(&encode_frame(&delete_topic("t"), 4, 3)).await;
     });
     simulation.advance(Duration::from_mins(1));
-    assert!(simulation.server(1).broker.image().topic("t").is_some());
+    let (mut client, next) = (simulation.client(1), batch(NON_IDEMPOTENT, &[(1, None, "v")]));
+    assert_eq!(simulation.wait_for(async move { client.produce("t", next).await.base_offset }), 1);
 }
