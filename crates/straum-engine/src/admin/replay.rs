@@ -149,6 +149,8 @@ pub(super) struct Replay<'a> {
     has_conditional_append: bool,
     /// The register versions that lost entries assigned, or that the replay has assigned differently.
     lost_versions: Vec<Range<RegisterVersion>>,
+    /// The registers deleted since the first lost entry, each with the latest version at that time.
+    deleted_registers: HashMap<Box<str>, RegisterVersion>,
     /// The latest register version before the last entry, until that is settled.
     version_before_entry: Option<RegisterVersion>,
     /// The latest register version before the last lost entry.
@@ -190,6 +192,7 @@ impl<'a> Replay<'a> {
             has_rejection: false,
             has_conditional_append: false,
             lost_versions: Vec::new(),
+            deleted_registers: HashMap::new(),
             version_before_entry: None,
             stale_version: 0,
             interrupted: BTreeMap::new(),
@@ -342,8 +345,10 @@ impl<'a> Replay<'a> {
     /// Returns whether a condition holds, or names a version that a lost entry assigned.
     fn may_hold(&self, Condition { register, version }: &Condition) -> bool {
         let current = self.state.registers.get(register).map_or(0, |register| register.version);
+        let deleted = self.deleted_registers.get(&**register).copied().unwrap_or(0);
         current == *version
-            || current < *version && self.lost_versions.iter().any(|lost| lost.contains(version))
+            || current.max(deleted) < *version
+                && self.lost_versions.iter().any(|lost| lost.contains(version))
     }
 
     fn apply_command(&mut self, command: &Command<'_>) {
@@ -361,6 +366,12 @@ impl<'a> Replay<'a> {
                     self.reserve_offsets(log, before);
                 }
                 self.confirm_truncation(log, before);
+            }
+            Command::DeleteTopic { register }
+            | Command::SetRegister { name: register, value: None }
+                if self.is_degraded =>
+            {
+                self.deleted_registers.insert(register.into(), self.state.last_version);
             }
             Command::Share(share) if self.is_degraded => return self.apply_share_command(share),
             Command::Compact { log, prefix, end, checkpoint, .. } => {
@@ -606,9 +617,9 @@ impl<'a> Replay<'a> {
         }
         let version_before = self.version_before_entry.take().unwrap_or(self.state.last_version);
         if let Some(effects) = effects.filter(|_| self.is_degraded && !self.is_forked) {
-            // A write that is rejected only now shifts the versions of the entry's later writes.
-            if self.state.last_version < effects.last_version {
-                self.lost_versions.push(version_before + 1..effects.last_version + 1);
+            // A write with another outcome now shifts the versions of the entry's later writes.
+            if self.state.last_version != effects.last_version {
+                self.lose_versions(version_before + 1..effects.last_version + 1);
             }
             self.state.last_version = effects.last_version;
         }
@@ -620,6 +631,18 @@ impl<'a> Replay<'a> {
         }
         (self.has_rejection, self.has_conditional_append) = (false, false);
         self.publish();
+    }
+
+    /// Lets a condition on any of the latest versions hold, whichever the replay has assigned.
+    fn lose_versions(&mut self, lost: Range<RegisterVersion>) {
+        let registers = self.state.registers.iter_from(Box::default());
+        let shifted = registers.filter(|(_, register)| register.version > lost.start);
+        for name in shifted.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
+            if let Some(register) = self.state.registers.get_mut(&name) {
+                register.version = lost.start;
+            }
+        }
+        self.lost_versions.push(lost);
     }
 
     fn publish(&mut self) {

@@ -360,7 +360,9 @@ impl<'a> Catalog<'a> {
     /// Takes the trailer of a bucket's newest segment from the entry that lists it. No snapshot has
     /// that list yet.
     fn find_listed(&self, id: SegmentId) -> Result<Option<SortedSegment>> {
-        if matches!(self.storage, Storage::Directory(_)) || self.ids.last() != Some(&id) {
+        // An interrupted repair leaves later generations.
+        let newest = self.ids.iter().rfind(|(_, generation)| *generation == 0);
+        if matches!(self.storage, Storage::Directory(_)) || newest != Some(&id) {
             return Ok(None);
         }
         let (mut found, positions) = (None, id.0..Position::MAX);
@@ -759,6 +761,24 @@ impl<'a> Catalog<'a> {
         }
     }
 
+    /// Returns whether a bucket has lost the rows of an unpacked segment, but none of its entries.
+    fn is_better_replayed(&mut self, sorted: &SortedSegment) -> Result<bool> {
+        if matches!(self.storage, Storage::Directory(_)) || sorted.trailer.generation > 0 {
+            return Ok(false);
+        }
+        let Err(error) = sorted.open_without_wal(self.storage)?.read_rows(0) else {
+            return Ok(false);
+        };
+        self.report(error)?;
+        let positions = sorted.header.first_position..sorted.trailer.end_position;
+        for position in positions.clone() {
+            if !self.has_entry(position)? {
+                return Ok(false);
+            }
+        }
+        self.has_commands(positions)
+    }
+
     /// Starts a replay after the last readable segment, although that has no intact snapshot. The
     /// logs come from the newest readable rows, and everything else from an older snapshot.
     fn piece_together<'f>(
@@ -768,7 +788,11 @@ impl<'a> Catalog<'a> {
         parts: &mut Vec<Part>,
         sorted_end: Position,
     ) -> Result<Replay<'f>> {
-        while parts.pop_if(|part| part.segment().is_none()).is_some() {}
+        while let Some(last) = parts.last()
+            && last.segment().map_or(Ok(true), |sorted| self.is_better_replayed(sorted))?
+        {
+            parts.pop();
+        }
         let segments: Vec<_> = parts.iter().rev().filter_map(Part::segment).collect();
         let end = segments.first().map_or_else(JournalEnd::default, |newest| newest.end());
         // A rewrite of the snapshot's segment has start offsets from a later time.

@@ -891,6 +891,34 @@ fn interrupted_repair_replays_the_entries_of_corrupt_segments_again() {
 }
 
 #[test]
+fn interrupted_repair_keeps_the_snapshot_of_a_segment_with_a_corrupt_trailer() {
+    let (location, journal, _) = populate(true, 14, 50);
+    let (mut files, newest) = (location.files(), journal.listed_segments().pop().unwrap());
+    *files.get_mut(&newest).unwrap().last_mut().unwrap() ^= 1;
+    files.remove(&newest.replace("segment", "entry")[..26]).unwrap();
+    check_interrupted_repairs(&files);
+}
+
+#[test]
+fn entries_make_up_for_a_truncated_segment_that_had_the_only_snapshot() {
+    let (location, mut journal, _) = populate(true, 14, 0);
+    while journal.listed_segments().len() < 2 {
+        journal.append(&topic_log(1, 0), b"p0");
+    }
+    let (mut files, listed) = (location.files(), journal.listed_segments());
+    let older = files.get_mut(&listed[0]).unwrap();
+    let snapshot = older.windows(8).rposition(|window| window == b"topic/t1").unwrap();
+    older[snapshot] ^= 1;
+    files.get_mut(&listed[1]).unwrap().truncate(100);
+    files.remove("entry/00000000000000000001").unwrap();
+    let corrupt = Location::new(true, &files);
+
+    repair(&corrupt);
+
+    assert!(corrupt.start(false).unwrap().contents().records().eq(journal.contents().records()));
+}
+
+#[test]
 fn interrupted_repair_keeps_the_segments_of_a_restore() {
     let (source, restored) = (populate(false, 12, 10).0, Location::new(true, &Files::new()));
     copy(&source, &restored).unwrap();
@@ -1124,26 +1152,55 @@ fn lost_compaction_does_not_cost_the_records_that_it_has_kept() {
     assert!(corrupt.start(false).unwrap().contents().records().eq(journal.contents().records()));
 }
 
+/// A register, the version that it must have, and its new value.
+type ConditionalWrite = (&'static str, u64, Option<&'static [u8]>);
+
+/// Writes the entries, loses the one that names the register `LOST`, and returns the value of `b`
+/// after a repair. Versions count from 1.
+fn repaired_register(entries: &[&[ConditionalWrite]]) -> Option<Vec<u8>> {
+    let (location, mut journal, _) = populate(true, 14, 0);
+    let base = journal.engine().last_version();
+    for entry in entries {
+        journal.write_batches(entry.iter().map(|&(name, version, value)| {
+            let mut batch = straum_engine::WriteBatch::from(Command::SetRegister { name, value });
+            batch.require_version(name, if version == 0 { 0 } else { base + version });
+            batch
+        }));
+    }
+    let corrupt = destroy(&location, "entry/", b"LOST");
+    repair(&corrupt);
+    corrupt.start(false).unwrap().engine().register("b").map(|(_, value)| value.to_vec())
+}
+
 #[test]
 fn write_that_only_the_replay_rejects_does_not_undo_unrelated_ones() {
-    let (location, mut journal, _) = populate(false, 14, 0);
-    let set = |name, value| Command::SetRegister { name, value };
-    journal.write(&[set("a", Some(b"old"))]);
-    journal.write(&[set("a", None), set("LOST", None)]);
-    let Journal::Disk(engine) = &mut journal else { unreachable!() };
-    for entry in [&[("a", b"1"), ("b", b"1"), ("c", b"1")][..], &[("b", b"2")]] {
-        for (name, value) in entry {
-            let mut batch = straum_engine::WriteBatch::from(set(name, Some(*value)));
-            batch.require_version(name, engine.register(name).map_or(0, |(version, _)| version));
-            engine.write(&batch).unwrap();
-        }
-        engine.sync(system::now()).unwrap();
-    }
-    let corrupt = destroy(&location, ".wal", b"LOST");
+    let value = repaired_register(&[
+        &[("a", 0, Some(b""))],
+        &[("a", 1, None), ("LOST", 0, None)],
+        &[("a", 0, Some(b"")), ("b", 0, Some(b"old")), ("c", 0, Some(b""))],
+        &[("b", 5, Some(b"new"))],
+    ]);
+    assert_eq!(value.unwrap(), b"new");
+}
 
-    repair(&corrupt);
+#[test]
+fn write_that_only_the_replay_accepts_does_not_undo_unrelated_ones() {
+    let value = repaired_register(&[
+        &[("a", 0, Some(b"")), ("LOST", 0, Some(b""))],
+        &[("a", 0, Some(b"")), ("b", 0, Some(b"old"))],
+        &[("b", 3, Some(b"new"))],
+    ]);
+    assert_eq!(value.unwrap(), b"new");
+}
 
-    assert_eq!(corrupt.start(false).unwrap().engine().register("b").unwrap().1, b"2");
+#[test]
+fn write_that_conflicted_with_a_deletion_stays_rejected() {
+    let value = repaired_register(&[
+        &[("b", 0, Some(b"")), ("LOST", 0, Some(b""))],
+        &[("b", 1, None)],
+        &[("b", 1, Some(b"stale"))],
+    ]);
+    assert_eq!(value, None);
 }
 
 #[test]

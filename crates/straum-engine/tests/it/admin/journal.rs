@@ -425,6 +425,15 @@ impl Journal {
         }
     }
 
+    /// Writes several write batches as one entry of a shared journal.
+    pub(super) fn write_batches(&mut self, batches: impl Iterator<Item = WriteBatch>) {
+        let Self::Shared(shared) = self else { unreachable!() };
+        for (token, batch) in (1..).zip(batches) {
+            shared.replica.propose(shared.now_ns, token, &batch).unwrap();
+        }
+        shared.run().unwrap();
+    }
+
     pub(super) fn append(&mut self, log: &str, payload: &[u8]) -> u64 {
         self.write(&[Command::Append(Append::new(log, payload))])[0].offset().unwrap()
     }
