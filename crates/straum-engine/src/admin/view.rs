@@ -359,11 +359,13 @@ impl<'a> Catalog<'a> {
 
     /// Takes the trailer of a bucket's newest segment from the entry that lists it. No snapshot has
     /// that list yet.
-    fn find_listed(&self, id: SegmentId) -> Result<Option<SortedSegment>> {
-        // An interrupted repair leaves later generations.
-        let newest = self.ids.iter().rfind(|(_, generation)| *generation == 0);
-        if matches!(self.storage, Storage::Directory(_)) || newest != Some(&id) {
-            return Ok(None);
+    fn find_listed(&mut self, id: SegmentId) -> Result<Option<SortedSegment>> {
+        let Storage::Bucket(_) = self.storage else { return Ok(None) };
+        for index in (self.generations(id.0).end..self.ids.len()).rev() {
+            // What an interrupted repair has left does not count.
+            if !self.get(self.ids[index])?.is_some_and(|later| later.trailer.is_incomplete) {
+                return Ok(None);
+            }
         }
         let (mut found, positions) = (None, id.0..Position::MAX);
         read_entries(self.storage, self.listing, self.journal_id, positions, &mut |item| {
@@ -581,7 +583,10 @@ impl<'a> Catalog<'a> {
             return Ok(true);
         }
         Ok(match (self.storage, self.ids.last().copied()) {
-            (Storage::Bucket(_), Some(id @ (_, 0))) => self.get(id)?.is_none(),
+            // The snapshot of a copy or a repair covers only an anchor.
+            (Storage::Bucket(_), Some(id @ (first, _))) if self.get(id)?.is_none() => {
+                !self.has_entry(first)? || self.has_commands(first..first + 1)?
+            }
             _ => false,
         })
     }
@@ -763,7 +768,8 @@ impl<'a> Catalog<'a> {
 
     /// Returns whether a bucket has lost the rows of an unpacked segment, but none of its entries.
     fn is_better_replayed(&mut self, sorted: &SortedSegment) -> Result<bool> {
-        if matches!(self.storage, Storage::Directory(_)) || sorted.trailer.generation > 0 {
+        let is_original = sorted.has_snapshot() && !sorted.trailer.is_incomplete;
+        if matches!(self.storage, Storage::Directory(_)) || !is_original {
             return Ok(false);
         }
         let Err(error) = sorted.open_without_wal(self.storage)?.read_rows(0) else {

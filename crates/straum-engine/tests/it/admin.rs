@@ -1213,7 +1213,8 @@ fn journal_that_ends_inside_an_unreadable_segment_has_unknown_losses() {
     let mut complete = location.files();
     let (name, bytes) = complete.iter_mut().find(|it| it.0.starts_with("segment/")).unwrap();
     bytes.truncate(9);
-    files.insert(name.clone(), bytes.clone());
+    // With PostgreSQL, generations are random.
+    files.insert(name.replace("-0", "-1"), bytes.clone());
 
     assert!(verify(&Location::new(true, &files)).has_unknown_losses);
     assert!(!verify(&Location::new(true, &complete)).has_unknown_losses);
