@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use super::output::{Output, pipe};
-use super::replay::placeholder_counts;
+use super::replay::{OPEN_END_CHECKSUM, placeholder_counts};
 use super::storage::{Storage, segment_location};
 use super::verify::Assessment;
 use super::view::{Part, segment_id};
@@ -37,7 +37,9 @@ impl Assessment {
         let view = &self.view;
         let storage = &view.storage.clone();
         // The first anchor breaks the chain, which stops any broker that was only paused.
-        let end = JournalEnd { position: view.unused_position, checksum: !view.end.checksum };
+        let is_open = self.findings.has_unknown_losses && view.end.checksum != OPEN_END_CHECKSUM;
+        let checksum = if is_open { OPEN_END_CHECKSUM } else { !view.end.checksum };
+        let end = JournalEnd { position: view.unused_position, checksum };
         let mut output = Output::new(storage, &view.listing, view.journal_id, end);
         output.append_anchor(view.state.time_ms)?;
         let selection = view.select_all();

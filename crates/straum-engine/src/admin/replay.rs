@@ -32,6 +32,10 @@ use crate::state::producers::ProducerState;
 /// The problem with an anchor or a segment that no snapshot follows.
 pub(super) const INTERRUPTED: &str = "was left by an interrupted copy or repair";
 
+/// The predecessor checksum of a repair's first anchor if the losses are unknown. That anchor hides
+/// the evidence from the next run, in case this one is interrupted.
+pub(super) const OPEN_END_CHECKSUM: u32 = u32::MAX - 1;
+
 /// The maximum number of offsets that one placeholder occupies.
 const MAX_PLACEHOLDER_OFFSETS: u32 = 1 << 31;
 
@@ -251,6 +255,9 @@ impl<'a> Replay<'a> {
         self.has_commands |= !is_anchor(entry);
         if position == 0 && is_anchor(entry) {
             self.first_gap = Some(0); // A copy's entries do not hold its state.
+        }
+        if entry.predecessor.checksum == OPEN_END_CHECKSUM && is_anchor(entry) {
+            self.handle(JournalItem::OpenEnd);
         }
         let is_chained = !self.has_checksum || entry.predecessor.checksum == self.end.checksum;
         if self.is_forked {

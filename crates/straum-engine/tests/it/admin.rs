@@ -1221,6 +1221,23 @@ fn journal_that_ends_inside_an_unreadable_segment_has_unknown_losses() {
 }
 
 #[test]
+fn interrupted_repair_still_reports_that_the_end_of_the_journal_is_lost() {
+    let (location, mut journal, _) = populate(true, 14, 0);
+    while journal.listed_segments().is_empty() {
+        journal.append(&topic_log(1, 0), b"p0");
+    }
+    let mut files = location.files();
+    files.retain(|name, _| !name.starts_with("entry/"));
+    let corrupt = Location::new(true, &files);
+    assert!(verify(&corrupt).has_unknown_losses);
+
+    corrupt.fail_after_writes(1);
+    assert!(try_repair(&corrupt).is_err());
+
+    assert!(verify(&corrupt).has_unknown_losses);
+}
+
+#[test]
 fn abandoned_compaction_does_not_replace_a_log_with_a_lost_payload() {
     let (location, mut journal, _) = populate(true, 14, 0);
     let log = &topic_log(1, 0);
