@@ -374,13 +374,13 @@ impl Groups {
                 // The group stays classic if the member is rejected.
                 AnyGroup::Classic(classic) => {
                     let mut upgraded = ConsumerGroup::from_classic_group(classic, image, now_ms)?;
-                    let (old_bytes, new_bytes) = (classic.memory_bytes(), upgraded.memory_bytes());
-                    if !allowance.admits(old_bytes, new_bytes, Growth::ExistingMember) {
+                    let added = upgraded.memory_bytes().saturating_sub(classic.memory_bytes());
+                    // It always needs room, since it resets the cap on rebalances without room.
+                    if !allowance.admits(0, added.max(1), Growth::ExistingMember) {
                         let reason = "the upgraded group would exceed the memory limit";
                         return Err((ResponseError::GroupMaxSizeReached, reason));
                     }
-                    let context =
-                        (image, allowance.after_adding(new_bytes.saturating_sub(old_bytes)));
+                    let context = (image, allowance.after_adding(added));
                     let response = upgraded.heartbeat(request, &id, client, context, now_ms)?;
                     classic.fail_pending_requests();
                     *group = AnyGroup::Consumer(upgraded);

@@ -382,6 +382,27 @@ fn classic_member_keeps_its_partitions_through_a_downgrade_and_an_upgrade() {
     }
 }
 
+/// Otherwise, switching back and forth would let a group grow by half each time.
+#[test]
+fn upgrade_needs_room_even_if_the_group_shrinks() {
+    let mut fixture = Fixture::new(1 << 20);
+    let mut subscription = vec![0; 2_000];
+    subscription[6..10].fill(0xFF);
+    let join = join_request("g", subscription.into()).with_group_instance_id(Some(str_bytes("i")));
+    fixture.rebalance(&join, &[0; 2_000]);
+    fixture.fill("small", 0);
+    fixture.groups().set_total_register_bytes(2 << 20);
+    let request = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(group_id("g"))
+        .with_instance_id(join.group_instance_id)
+        .with_rebalance_timeout_ms(30_000)
+        .with_subscribed_topic_names(Some(Vec::new()));
+    let (client, image, now) =
+        (fixture.client(), Arc::clone(&fixture.image), now_at(fixture.now_ms));
+    let rejected = fixture.groups().consumer_heartbeat(&request, client, &image, now).unwrap_err();
+    assert_eq!(rejected, (GroupMaxSizeReached, "the upgraded group would exceed the memory limit"));
+}
+
 #[test]
 fn upgrade_must_fit_in_memory() {
     let scattered: Vec<_> = (0..10_000).step_by(2).collect();
