@@ -7,13 +7,16 @@ use regex_automata::Anchored;
 use regex_automata::hybrid::dfa::{Cache, DFA};
 use regex_automata::nfa::thompson::{NFA, WhichCaptures};
 use regex_automata::util::start;
-use regex_syntax::hir::{Hir, Look};
+use regex_syntax::hir::{Hir, HirKind, Look};
 
 /// The maximum length of a pattern, in bytes.
 const MAX_PATTERN_BYTES: usize = 16 * 1024;
 
 /// The maximum compiled size, in bytes. A pattern of this size compiles in milliseconds.
 const MAX_COMPILED_BYTES: usize = 512 * 1024;
+
+/// The maximum [`expanded_size`]. Equal alternatives take time to compile, but no space.
+const MAX_EXPANDED_SIZE: usize = 4 * MAX_PATTERN_BYTES;
 
 const INVALID: &str = "the pattern is not a valid RE2/J regular expression, or is too complex";
 
@@ -74,13 +77,25 @@ fn compile(text: &str, max_char: char, max_bytes: usize) -> Result<NFA, &'static
     if text.len() > MAX_PATTERN_BYTES {
         return Err("the pattern is longer than 16 KiB");
     }
-    let pattern = re2::parse(text, max_char).ok_or(INVALID)?;
+    let pattern = re2::parse(text, max_char)
+        .filter(|it| expanded_size(it) <= MAX_EXPANDED_SIZE)
+        .ok_or(INVALID)?;
     let whole = Hir::concat(vec![Hir::look(Look::Start), pattern, Hir::look(Look::End)]);
     let config = NFA::config()
         .utf8(false)
         .which_captures(WhichCaptures::None)
         .nfa_size_limit(Some(max_bytes.min(MAX_COMPILED_BYTES)));
     NFA::compiler().configure(config).build_from_hir(&whole).map_err(|_| INVALID)
+}
+
+/// Returns the number of nodes and literal bytes in a pattern with its repetitions written out.
+fn expanded_size(pattern: &Hir) -> usize {
+    let size = pattern.kind().subs().iter().map(expanded_size).fold(1, usize::saturating_add);
+    match pattern.kind() {
+        HirKind::Literal(literal) => literal.0.len(),
+        HirKind::Repetition(it) => size.saturating_mul(it.max.unwrap_or(it.min).max(1) as usize),
+        _ => size,
+    }
 }
 
 #[cfg(test)]
@@ -131,6 +146,7 @@ mod tests {
         for slow in [&nested(65), &"a".repeat(16_385), "(((a{99}){99}){99})", &long_and_deep] {
             assert!(Matcher::new(slow).is_err() && compile_nfa(slow, usize::MAX).is_err());
         }
+        assert!(Matcher::new(&format!("({}ab){{100}}", "a|".repeat(1_000))).is_err());
         let scattered: String = ('\u{100}'..'\u{500}').step_by(2).collect();
         assert!(Matcher::new(&format!("[{scattered}]")).is_err());
     }
