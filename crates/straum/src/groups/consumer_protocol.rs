@@ -129,9 +129,9 @@ pub(super) fn read_assignment(bytes: &[u8]) -> (NamedPartitions<'_>, &[u8]) {
 /// written.
 pub(crate) fn assigned_partitions(assignment: &[u8]) -> impl Iterator<Item = (&str, i32)> {
     read_assignment(assignment).0.iter().filter_map(|(index, topic)| {
-        let topic =
-            str::from_utf8(topic).ok().filter(|topic| topic.len() <= MAX_TOPIC_NAME_BYTES)?;
-        Some((topic, i32::from_be_bytes(index)))
+        // The length comes first: a name is validated again for each of its partitions.
+        let topic = Some(topic).filter(|it| it.len() <= MAX_TOPIC_NAME_BYTES && it.is_ascii())?;
+        Some((str::from_utf8(topic).ok()?, i32::from_be_bytes(index)))
     })
 }
 
