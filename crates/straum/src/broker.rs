@@ -17,6 +17,7 @@ pub mod jobs;
 mod lag;
 mod local_loop;
 pub mod offset_expiry;
+mod transaction_ends;
 
 use std::cell::{RefCell, RefMut};
 use std::fmt;
@@ -29,12 +30,14 @@ use kafka_protocol::error::ResponseError;
 use straum_engine::admin::ORIGIN_REGISTER;
 use straum_engine::shared::SegmentListSize;
 use straum_engine::{Engine, JournalFailure, Now, Outcome, Rejection, WriteBatch};
+use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::broker::admission::Admission;
 use crate::broker::cluster_loop::ClusterState;
 use crate::broker::delayed_fetches::DelayedFetches;
 use crate::broker::jobs::RequestScope;
+use crate::broker::transaction_ends::TransactionEnds;
 use crate::cluster::handshake;
 use crate::cluster::history::JournalError;
 use crate::cluster::journal::SharedJournal;
@@ -224,6 +227,7 @@ pub struct Broker {
     serving_since_ms: Option<u64>,
     /// When a cluster's broker last resumed after a long pause, by the same clock.
     resumed_at_ms: Option<u64>,
+    transaction_ends: TransactionEnds,
 }
 
 /// Returns a random cluster id in Kafka's form: a UUID in URL-safe base64. As in Kafka, it never
@@ -327,6 +331,7 @@ impl Broker {
             now,
             wall_clock_ms: now.time_ms,
             resumed_at_ms: None,
+            transaction_ends: TransactionEnds::default(),
         })
     }
 }
@@ -387,7 +392,7 @@ impl Broker {
     }
 
     /// Returns since when a request may have been waiting, by the clock of [`now`](Self::now).
-    pub fn waiting_since_ms(&self, request: &RequestScope) -> u64 {
+    fn waiting_since_ms(&self, request: &RequestScope) -> u64 {
         let waited_ms = request.waiting_since.elapsed().as_millis();
         self.now.time_ms.saturating_sub(u64::try_from(waited_ms).unwrap_or(u64::MAX))
     }
@@ -396,6 +401,15 @@ impl Broker {
     /// probably retried it at another broker, and it would undo what that client did next.
     pub fn may_predate_pause(&self, request: &RequestScope) -> bool {
         self.resumed_at_ms.is_some_and(|ms| self.waiting_since_ms(request) < ms + SOCKET_DRAIN_MS)
+    }
+
+    /// Returns whether a request may have arrived before this broker applied the end of the last
+    /// transaction of a transactional id.
+    pub fn may_predate_transaction(&self, request: &RequestScope, transactional_id: &str) -> bool {
+        self.engine().transaction(transactional_id).is_some_and(|state| {
+            state.was_committed.is_some()
+                && Some(request.waiting_since) < self.transaction_ends.latest(state.producer.id)
+        })
     }
 
     /// Returns the wall-clock time, in milliseconds since the Unix epoch. It may jump in either
@@ -524,7 +538,12 @@ impl Broker {
             },
         };
         let result = result.map_err(WriteError::Rejected).and_then(check_conflict);
-        if result.is_ok() {
+        if let Ok(outcomes) = &result {
+            for outcome in outcomes {
+                if let Outcome::ProducerAssigned(producer) = outcome {
+                    self.transaction_ends.record(producer.id, Instant::now());
+                }
+            }
             self.update_image(batch.target_registers());
             let delayed_fetches = self.delayed_fetches.get_mut();
             batch.target_share_logs().for_each(|log| delayed_fetches.on_share_change(log));

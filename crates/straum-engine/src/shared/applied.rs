@@ -29,7 +29,7 @@ pub(super) struct AppliedState {
     changes: AppliedChanges,
 }
 
-/// The logs and registers that applied entries have changed.
+/// What applied entries have changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AppliedChanges {
     /// The names of the logs that grew. May contain duplicates.
@@ -40,6 +40,9 @@ pub struct AppliedChanges {
     /// The names of the logs in which a share group may have more to acquire. May contain
     /// duplicates.
     pub share_logs: Vec<Box<str>>,
+    /// The ids of the producers that were initialized or ended a transaction. May contain
+    /// duplicates.
+    pub producers: Vec<u64>,
 }
 
 impl AppliedState {
@@ -180,6 +183,9 @@ impl AppliedState {
                 {
                     self.changes.share_logs.extend(command.target_share_log().map(Box::from));
                     self.changes.registers.extend(command.target_register().map(Box::from));
+                }
+                if let Outcome::ProducerAssigned(producer) = result {
+                    self.changes.producers.push(producer.id);
                 }
                 has_appends |= command.appended_log().is_some();
                 results.push(result);

@@ -7,9 +7,6 @@ use straum_engine::{Outcome, ProducerEpoch, TransactionState, WriteBatch};
 use super::call::{ApiCall, CloseConnection, RequestContext};
 use crate::broker::{Broker, WriteError};
 
-/// No client gives up on a request sooner than this, in milliseconds.
-const MIN_CLIENT_TIMEOUT_MS: u64 = 1_000;
-
 /// Returns whether a request of protocol version 1 may belong to a transaction that its client has
 /// since ended on another connection. Such a request must be retried, which only a client that
 /// still waits for it does.
@@ -18,11 +15,7 @@ pub(super) fn may_be_abandoned(
     broker: &Broker,
     transactional_id: &str,
 ) -> bool {
-    let arrived_ms = broker.waiting_since_ms(&context.scope);
-    let previous_end_ms = broker.engine().transaction(transactional_id).map(|it| it.updated_at_ms);
-    // Another broker's clock may have dated that end, so a request that has not waited is exempt.
-    let has_waited = arrived_ms + MIN_CLIENT_TIMEOUT_MS <= broker.now().time_ms;
-    let is_late = has_waited && previous_end_ms.is_some_and(|end_ms| arrived_ms < end_ms)
+    let is_late = broker.may_predate_transaction(&context.scope, transactional_id)
         || broker.may_predate_pause(&context.scope);
     context.scope.reject_as_late_if(is_late) || context.producer_history.disconnected.initialized()
 }

@@ -292,6 +292,9 @@ impl ClusterLoop {
         if affects_shards {
             self.broker.reconcile_shards();
         }
+        for producer_id in &applied.producers {
+            self.broker.transaction_ends.record(*producer_id, Instant::now());
+        }
         for token in barriers {
             let Some((_, read)) = self.cluster().reads.remove(&token) else { continue };
             let completion = read(Ok(&self.broker));

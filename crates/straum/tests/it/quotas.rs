@@ -25,6 +25,7 @@ use crate::common::{
 };
 use crate::simulated::Simulation;
 use crate::simulated::requests::{create_partitions, create_topic, delete_topic, metadata};
+use crate::transactions::{TxnProducer, read_committed};
 use crate::write_path::run_in_every_mode;
 
 const PRODUCER: &str = "producer_byte_rate";
@@ -349,4 +350,26 @@ fn muted_requests_other_than_produce_are_dropped_if_their_client_has_left() {
     simulation.advance(Duration::from_mins(1));
     let (mut client, next) = (simulation.client(1), batch(NON_IDEMPOTENT, &[(1, None, "v")]));
     assert_eq!(simulation.wait_for(async move { client.produce("t", next).await.base_offset }), 1);
+}
+
+#[test]
+fn briefly_muted_record_does_not_join_the_next_transaction() {
+    let mut simulation = Simulation::start_balanced(2);
+    let (mut client, mut muted) = (simulation.client(1), simulation.client(2));
+    simulation.wait_for(async move {
+        client.create_topic("t", 1, &[]).await;
+        assert_eq!(alter(&mut client, &[("client-id", None)], &[(MUTATION, Some(10.0))]).await, 0);
+        let mut producer = TxnProducer::new(&mut client, "a", 1).await;
+        assert_eq!(producer.add_partition(&mut client, "t").await, 0);
+        let throttle_ms = muted.call(&create_topic("large", 119), 4).await.throttle_time_ms;
+        assert!((500..1_000).contains(&throttle_ms), "{throttle_ms}");
+        muted.send(&encode_frame(&producer.produce_request("t", "aborted"), 10, 1)).await;
+        assert_eq!(producer.end_txn(&mut client, false).await, 0);
+        assert_eq!(producer.add_partition(&mut client, "t").await, 0);
+        muted.receive().await.unwrap();
+
+        producer.send(&mut muted, "t", "committed").await;
+        assert_eq!(producer.end_txn(&mut client, true).await, 0);
+        assert_eq!(read_committed(&mut client, "t").await, ["committed"]);
+    });
 }

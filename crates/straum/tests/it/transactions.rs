@@ -81,7 +81,7 @@ impl TxnProducer {
         response.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code
     }
 
-    fn produce_request(&self, topic: &str, value: &str) -> ProduceRequest {
+    pub(crate) fn produce_request(&self, topic: &str, value: &str) -> ProduceRequest {
         let (times, body) = encode_records(&[(1, value.split(':').next(), value)]);
         let producer_fields = (self.id_and_epoch.0, self.id_and_epoch.1, self.next_sequence);
         let batch = batch_from_body(producer_fields, 1, times, TRANSACTIONAL, &body);
