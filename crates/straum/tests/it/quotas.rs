@@ -354,8 +354,8 @@ fn muted_requests_other_than_produce_are_dropped_if_their_client_has_left() {
 
 #[test]
 fn briefly_muted_record_does_not_join_the_next_transaction() {
-    let mut simulation = Simulation::start_balanced(2);
-    let (mut client, mut muted) = (simulation.client(1), simulation.client(2));
+    let mut simulation = Simulation::start_balanced(1);
+    let (mut client, mut muted) = (simulation.client(1), simulation.client(1));
     simulation.wait_for(async move {
         client.create_topic("t", 1, &[]).await;
         assert_eq!(alter(&mut client, &[("client-id", None)], &[(MUTATION, Some(10.0))]).await, 0);
