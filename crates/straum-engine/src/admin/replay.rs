@@ -733,8 +733,8 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Extends the logs to what consumers have reached, to what is reported as lost, and to their
-    /// last indexed abort.
+    /// Extends the logs to what consumers have reached, to what is reported as lost, to their last
+    /// indexed abort, and to what was compacted.
     fn reserve_known_offsets(&mut self) {
         let commits = self.state.committed_offsets.iter_from(Box::default());
         let commits = commits.map(|(key, stored)| (key, stored.offset));
@@ -751,6 +751,12 @@ impl<'a> Replay<'a> {
         });
         for (name, end) in ends.chain(lost).chain(aborts).collect::<Vec<_>>() {
             self.reserve_offsets(&name, end);
+        }
+        let prefixes = self.state.logs.iter().filter_map(|(name, prefix)| {
+            Some((name.split_once(COMPACTED_PREFIX)?.0.to_owned(), prefix.next_offset()))
+        });
+        for (name, end) in prefixes.collect::<Vec<_>>() {
+            self.fill(&name, end);
         }
         self.publish();
     }

@@ -164,7 +164,7 @@ impl View {
             replay.handle(JournalItem::Damage(Damage::new(name, "is missing")));
             replay.handle(JournalItem::OpenEnd);
         }
-        if extent == Extent::Truncated || catalog.may_end_early(&parts, is_exact)? {
+        if extent == Extent::Truncated || catalog.may_end_early(&parts, &replay.state, is_exact)? {
             replay.handle(JournalItem::OpenEnd);
         }
         if is_exact {
@@ -575,20 +575,28 @@ impl<'a> Catalog<'a> {
 
     /// Returns whether the newest segment that a broker wrote is lost, and with it the evidence of
     /// how far the journal had reached.
-    fn may_end_early(&mut self, parts: &[Part], is_exact: bool) -> Result<bool> {
+    fn may_end_early(&mut self, parts: &[Part], state: &State, is_exact: bool) -> Result<bool> {
         // A segment is rewritten only once it has a successor.
-        let is_rewritten =
-            |it: &Arc<SortedSegment>| !it.has_snapshot() && !it.trailer.is_incomplete;
-        if !is_exact && parts.last().and_then(Part::segment).is_some_and(is_rewritten) {
+        let is_rewritten = |it: &SortedSegment| !it.has_snapshot() && !it.trailer.is_incomplete;
+        if !is_exact && parts.last().and_then(Part::segment).is_some_and(|it| is_rewritten(it)) {
             return Ok(true);
         }
-        Ok(match (self.storage, self.ids.last().copied()) {
-            // The snapshot of a copy or a repair covers only an anchor.
-            (Storage::Bucket(_), Some(id @ (first, _))) if self.get(id)?.is_none() => {
-                !self.has_entry(first)? || self.has_commands(first..first + 1)?
-            }
-            _ => false,
-        })
+        let (Storage::Bucket(bucket), Some(&id @ (first, _))) = (self.storage, self.ids.last())
+        else {
+            return Ok(false);
+        };
+        if let Some(newest) = self.get(id)? {
+            let mut listed = segment_list(state).segments.into_iter();
+            return Ok(is_rewritten(&newest) && listed.all(|it| segment_id(&it.sorted).0 <= first));
+        }
+        // Only the second snapshot of a copy or a repair starts with a fork.
+        let previous = self.get(self.ids[self.ids.len().saturating_sub(2)])?;
+        let (Some(previous), StoredEntry::Found(bytes)) = (previous, get_entry(&**bucket, first)?)
+        else {
+            return Ok(true);
+        };
+        let fork = !previous.trailer.last_checksum;
+        Ok(!decode_entry(&bytes, first).is_ok_and(|(_, entry)| entry.predecessor.checksum == fork))
     }
 
     /// Checks that a bucket's journal ends with its newest snapshot, and was not cut off there.
@@ -766,16 +774,17 @@ impl<'a> Catalog<'a> {
         }
     }
 
-    /// Returns whether a bucket has lost the rows of an unpacked segment, but none of its entries.
+    /// Returns whether a bucket has lost all rows of an unpacked segment, but none of its entries.
     fn is_better_replayed(&mut self, sorted: &SortedSegment) -> Result<bool> {
         let is_original = sorted.has_snapshot() && !sorted.trailer.is_incomplete;
         if matches!(self.storage, Storage::Directory(_)) || !is_original {
             return Ok(false);
         }
-        let Err(error) = sorted.open_without_wal(self.storage)?.read_rows(0) else {
-            return Ok(false);
-        };
-        self.report(error)?;
+        let reader = sorted.open_without_wal(self.storage)?;
+        for block in 0..sorted.trailer.block_count().max(1) {
+            let Err(error) = reader.read_rows(block) else { return Ok(false) };
+            self.report(error)?;
+        }
         let positions = sorted.header.first_position..sorted.trailer.end_position;
         for position in positions.clone() {
             if !self.has_entry(position)? {

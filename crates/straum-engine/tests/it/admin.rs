@@ -1205,19 +1205,43 @@ fn write_that_conflicted_with_a_deletion_stays_rejected() {
 
 #[test]
 fn journal_that_ends_inside_an_unreadable_segment_has_unknown_losses() {
-    let (location, mut journal, _) = populate(true, 14, 0);
-    let mut files = location.files();
-    while journal.listed_segments().is_empty() {
-        journal.append(&topic_log(1, 0), b"p0");
-    }
-    let mut complete = location.files();
-    let (name, bytes) = complete.iter_mut().find(|it| it.0.starts_with("segment/")).unwrap();
-    bytes.truncate(9);
-    // With PostgreSQL, generations are random.
-    files.insert(name.replace("-0", "-1"), bytes.clone());
+    let (original, restored) = (populate(true, 14, 0).0, Location::new(true, &Files::new()));
+    copy(&original, &restored).unwrap();
+    let check_with_all_entries = |mut files: Files| {
+        files.iter_mut().rfind(|it| it.0.starts_with("segment/")).unwrap().1.truncate(9);
+        assert!(!verify(&Location::new(true, &files)).has_unknown_losses);
+    };
+    check_with_all_entries(restored.files());
+    for location in [original, restored] {
+        let mut journal = location.start(false).unwrap();
+        let mut files = location.files();
+        (0..20).for_each(|_| _ = journal.append(&topic_log(1, 0), b"p0"));
+        journal.wait_a_minute();
+        let is_new = |name: &String| name.starts_with("segment/") && !files.contains_key(name);
+        let name = location.files().into_keys().find(is_new).unwrap();
+        check_with_all_entries(location.files());
+        // With PostgreSQL, generations are random.
+        files.insert(name.replace("-0", "-1"), vec![0; 9]);
 
-    assert!(verify(&Location::new(true, &files)).has_unknown_losses);
-    assert!(!verify(&Location::new(true, &complete)).has_unknown_losses);
+        assert!(verify(&Location::new(true, &files)).has_unknown_losses);
+    }
+}
+
+#[test]
+fn compacted_log_survives_the_loss_of_both_snapshots_of_a_restore() {
+    let (source, mut journal, _) = populate(false, 14, 0);
+    let (log, restored) = (&topic_log(1, 0), Location::new(true, &Files::new()));
+    journal.append(log, b"p0");
+    compact(&mut journal, log);
+    copy(&source, &restored).unwrap();
+    restored.start(false).unwrap().shut_down();
+    let corrupt = without_newest_segments(&restored, 2);
+
+    repair(&corrupt);
+
+    let mut repaired = corrupt.start(false).unwrap();
+    assert!(repaired.contents().records().eq(journal.contents().records()));
+    assert_eq!(repaired.append(log, b"p0"), 1);
 }
 
 #[test]
