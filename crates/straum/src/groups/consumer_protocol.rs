@@ -53,10 +53,11 @@ impl TopicNames {
         names
     }
 
+    /// Returns the names. One that is not UTF-8 is empty, so that it still counts toward limits.
     pub(super) fn iter(&self) -> impl Iterator<Item = &str> {
         let mut rest = &*self.0;
         std::iter::from_fn(move || read_name(&mut rest))
-            .filter_map(|name| str::from_utf8(name).ok())
+            .map(|name| str::from_utf8(name).unwrap_or_default())
     }
 }
 
