@@ -180,7 +180,7 @@ fn matching_topics<'a>(
     budget.spend(2_000 + 30 * pattern.len())?;
     let nfa = patterns::compile_nfa(pattern, 2 * budget.remaining()).map_err(|_| TOO_MUCH_WORK)?;
     budget.spend(nfa.memory_usage() / 2)?;
-    let nfa_states = nfa.states().len();
+    let transition_cost = patterns::transition_cost(&nfa);
     let config = DFA::config().cache_capacity(DFA_CACHE_BYTES).skip_cache_capacity_check(true);
     let dfa = DFA::builder().configure(config).build_from_nfa(nfa).map_err(|_| TOO_MUCH_WORK)?;
     let (mut cache, mut built_bytes) = (dfa.create_cache(), 0);
@@ -192,9 +192,11 @@ fn matching_topics<'a>(
             continue;
         }
         // The broker's thread must assume that each byte builds a new state.
-        let byte_work = if budget.fits_inline() { nfa_states } else { 1 };
+        let byte_work = if budget.fits_inline() { transition_cost } else { 1 };
         budget.spend(LOOKUP_WORK / 2 + topic.name.len() * byte_work / 2)?;
-        match run_dfa(&dfa, &mut cache, &topic.name).ok_or(TOO_MUCH_WORK)? {
+        // Most transitions visit only a few of the states.
+        let charge = || budget.spend(transition_cost / 8).ok();
+        match run_dfa(&dfa, &mut cache, &topic.name, charge).ok_or(TOO_MUCH_WORK)? {
             Verdict::Match => matches.push(topic),
             Verdict::NoMatch => {}
             Verdict::DeadPrefix(length) => dead_prefix = topic.name.get(..length),
@@ -213,9 +215,18 @@ enum Verdict {
     DeadPrefix(usize),
 }
 
-fn run_dfa(dfa: &DFA, cache: &mut Cache, name: &str) -> Option<Verdict> {
+/// Calls `charge` before it computes a transition, and stops if that returns `None`.
+fn run_dfa(
+    dfa: &DFA,
+    cache: &mut Cache,
+    name: &str,
+    mut charge: impl FnMut() -> Option<()>,
+) -> Option<Verdict> {
     let mut state = dfa.start_state(cache, &start::Config::new().anchored(Anchored::Yes)).ok()?;
     for (index, byte) in name.bytes().enumerate() {
+        if state.is_tagged() || dfa.next_state_untagged(cache, state, byte).is_unknown() {
+            charge()?;
+        }
         state = dfa.next_state(cache, state, byte).ok()?;
         if state.is_dead() {
             return Some(Verdict::DeadPrefix(index + 1));

@@ -5,9 +5,9 @@ mod re2;
 
 use regex_automata::Anchored;
 use regex_automata::hybrid::dfa::{Cache, DFA};
-use regex_automata::nfa::thompson::{NFA, WhichCaptures};
+use regex_automata::nfa::thompson::{NFA, State, WhichCaptures};
 use regex_automata::util::start;
-use regex_syntax::hir::{Hir, HirKind, Look};
+use regex_syntax::hir::{Class, Hir, HirKind, Look};
 
 /// The maximum length of a pattern, in bytes.
 const MAX_PATTERN_BYTES: usize = 16 * 1024;
@@ -39,7 +39,7 @@ impl Matcher {
     /// Fails if the pattern is invalid, too long or too complex.
     pub fn new(text: &str) -> Result<Self, &'static str> {
         let nfa = compile(text, char::MAX, usize::MAX)?;
-        let transitions_left = MAX_VISITED_STATES / nfa.states().len();
+        let transitions_left = MAX_VISITED_STATES / transition_cost(&nfa);
         let config = DFA::config().skip_cache_capacity_check(true);
         let dfa = DFA::builder().configure(config).build_from_nfa(nfa).map_err(|_| INVALID)?;
         Ok(Self { cache: dfa.create_cache(), dfa, transitions_left })
@@ -73,6 +73,15 @@ pub fn compile_nfa(text: &str, max_bytes: usize) -> Result<NFA, &'static str> {
     compile(text, '\x7f', max_bytes)
 }
 
+/// Returns how many visits to NFA states it can take to compute one transition of the DFA.
+pub fn transition_cost(nfa: &NFA) -> usize {
+    let visits = |state: &State| match state {
+        State::Union { alternates } => alternates.len(),
+        _ => 1,
+    };
+    nfa.states().iter().map(visits).sum()
+}
+
 fn compile(text: &str, max_char: char, max_bytes: usize) -> Result<NFA, &'static str> {
     if text.len() > MAX_PATTERN_BYTES {
         return Err("the pattern is longer than 16 KiB");
@@ -88,11 +97,12 @@ fn compile(text: &str, max_char: char, max_bytes: usize) -> Result<NFA, &'static
     NFA::compiler().configure(config).build_from_hir(&whole).map_err(|_| INVALID)
 }
 
-/// Returns the number of nodes and literal bytes in a pattern with its repetitions written out.
+/// Returns the number of nodes, ranges and literal bytes with all repetitions written out.
 fn expanded_size(pattern: &Hir) -> usize {
     let size = pattern.kind().subs().iter().map(expanded_size).fold(1, usize::saturating_add);
     match pattern.kind() {
         HirKind::Literal(literal) => literal.0.len(),
+        HirKind::Class(Class::Unicode(class)) => class.ranges().len().max(1),
         HirKind::Repetition(it) => size.saturating_mul(it.max.unwrap_or(it.min).max(1) as usize),
         _ => size,
     }
@@ -149,5 +159,13 @@ mod tests {
         assert!(Matcher::new(&format!("({}ab){{100}}", "a|".repeat(1_000))).is_err());
         let scattered: String = ('\u{100}'..'\u{500}').step_by(2).collect();
         assert!(Matcher::new(&format!("[{scattered}]")).is_err());
+        let alternatives = scattered.chars().map(String::from).collect::<Vec<_>>().join("|");
+        assert!(Matcher::new(&format!("({alternatives}){{200}}")).is_err());
+    }
+
+    #[test]
+    fn empty_alternatives_count_toward_the_work() {
+        let matcher = Matcher::new(&format!("([ab]({}))*c", "|".repeat(10_000))).unwrap();
+        assert!(matcher.transitions_left < MAX_VISITED_STATES / 10_000);
     }
 }
