@@ -217,6 +217,9 @@ impl View {
             Some(damage) if self.is_degraded || self.findings.has_losses() => {
                 Err(AdminError::CorruptSource(damage.clone()))
             }
+            None if self.findings.has_losses() => {
+                Err(AdminError::CorruptSource(Damage::new("the journal", "has lost entries")))
+            }
             _ => Ok(()),
         }
     }
