@@ -181,6 +181,8 @@ fn matching_topics<'a>(
     let nfa = patterns::compile_nfa(pattern, 2 * budget.remaining()).map_err(|_| TOO_MUCH_WORK)?;
     budget.spend(nfa.memory_usage() / 2)?;
     let transition_cost = patterns::transition_cost(&nfa);
+    // The growth of the cache reflects the states that transitions visit, but not the edges.
+    let edge_work = transition_cost.saturating_sub(nfa.states().len()) / 8;
     let config = DFA::config().cache_capacity(DFA_CACHE_BYTES).skip_cache_capacity_check(true);
     let dfa = DFA::builder().configure(config).build_from_nfa(nfa).map_err(|_| TOO_MUCH_WORK)?;
     let (mut cache, mut built_bytes) = (dfa.create_cache(), 0);
@@ -194,8 +196,7 @@ fn matching_topics<'a>(
         // The broker's thread must assume that each byte builds a new state.
         let byte_work = if budget.fits_inline() { transition_cost } else { 1 };
         budget.spend(LOOKUP_WORK / 2 + topic.name.len() * byte_work / 2)?;
-        // Most transitions visit only a few of the states.
-        let charge = || budget.spend(transition_cost / 8).ok();
+        let charge = || budget.spend(edge_work).ok();
         match run_dfa(&dfa, &mut cache, &topic.name, charge).ok_or(TOO_MUCH_WORK)? {
             Verdict::Match => matches.push(topic),
             Verdict::NoMatch => {}

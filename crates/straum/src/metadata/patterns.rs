@@ -160,7 +160,7 @@ mod tests {
         let scattered: String = ('\u{100}'..'\u{500}').step_by(2).collect();
         assert!(Matcher::new(&format!("[{scattered}]")).is_err());
         let alternatives = scattered.chars().map(String::from).collect::<Vec<_>>().join("|");
-        assert!(Matcher::new(&format!("({alternatives}){{200}}")).is_err());
+        assert!(Matcher::new(&alternatives).is_err());
     }
 
     #[test]

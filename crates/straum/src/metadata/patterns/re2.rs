@@ -7,7 +7,7 @@
 
 use std::collections::HashSet;
 
-use regex_syntax::hir::{Class, ClassUnicode, ClassUnicodeRange, Hir, Look, Repetition};
+use regex_syntax::hir::{Class, ClassUnicode, ClassUnicodeRange, Hir, HirKind, Look, Repetition};
 
 /// The maximum depth of groups. Parsing and compiling are recursive.
 const MAX_DEPTH: usize = 64;
@@ -148,7 +148,11 @@ impl<'a> Parser<'a> {
         while self.skip("|") {
             branches.push(self.sequence(depth)?);
         }
-        Some(Hir::alternation(branches))
+        // Single characters are merged into a class, which each further branch may copy.
+        Some(Hir::alternation(branches)).filter(|merged| match merged.kind() {
+            HirKind::Class(Class::Unicode(class)) => class.ranges().len() <= MAX_CLASS_RANGES,
+            _ => true,
+        })
     }
 
     fn sequence(&mut self, depth: usize) -> Option<Hir> {
