@@ -5,9 +5,7 @@ use std::sync::Arc;
 
 use foldhash::HashMap;
 use kafka_protocol::protocol::StrBytes;
-use regex_automata::Anchored;
-use regex_automata::hybrid::dfa::{Cache, DFA};
-use regex_automata::util::start;
+use regex_automata::hybrid::dfa::DFA;
 use uuid::Uuid;
 
 use super::ClientInfo;
@@ -19,7 +17,7 @@ use crate::convert::lossless_cast;
 use crate::metadata::acl_binding::Operation;
 use crate::metadata::acls::Resource;
 use crate::metadata::image::MetadataImage;
-use crate::metadata::patterns;
+use crate::metadata::patterns::{self, Verdict, run_dfa};
 use crate::metadata::topics::Topic;
 
 /// The maximum number of topics of a consumer group. One member may get them all in one response.
@@ -207,34 +205,6 @@ fn matching_topics<'a>(
         built_bytes = built_bytes.max(total_bytes);
     }
     Ok(matches)
-}
-
-enum Verdict {
-    Match,
-    NoMatch,
-    /// No name matches that starts with this many of the same bytes.
-    DeadPrefix(usize),
-}
-
-/// Calls `charge` before it computes a transition, and stops if that returns `None`.
-fn run_dfa(
-    dfa: &DFA,
-    cache: &mut Cache,
-    name: &str,
-    mut charge: impl FnMut() -> Option<()>,
-) -> Option<Verdict> {
-    let mut state = dfa.start_state(cache, &start::Config::new().anchored(Anchored::Yes)).ok()?;
-    for (index, byte) in name.bytes().enumerate() {
-        if state.is_tagged() || dfa.next_state_untagged(cache, state, byte).is_unknown() {
-            charge()?;
-        }
-        state = dfa.next_state(cache, state, byte).ok()?;
-        if state.is_dead() {
-            return Some(Verdict::DeadPrefix(index + 1));
-        }
-    }
-    let is_match = dfa.next_eoi_state(cache, state).ok()?.is_match();
-    Some(if is_match { Verdict::Match } else { Verdict::NoMatch })
 }
 
 #[cfg(test)]

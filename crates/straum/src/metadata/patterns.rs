@@ -48,20 +48,38 @@ impl Matcher {
     /// Returns whether a name matches, or `None` if finding out would exceed the limit.
     pub fn is_match(&mut self, name: &str) -> Option<bool> {
         let Self { dfa, cache, transitions_left } = self;
-        let mut state =
-            dfa.start_state(cache, &start::Config::new().anchored(Anchored::Yes)).ok()?;
-        for byte in name.bytes() {
-            // Patterns are anchored at the end, so only the dead state can be tagged here.
-            if state.is_tagged() {
-                return Some(false);
-            }
-            if dfa.next_state_untagged(cache, state, byte).is_unknown() {
-                *transitions_left = transitions_left.checked_sub(1)?;
-            }
-            state = dfa.next_state(cache, state, byte).ok()?;
-        }
-        Some(dfa.next_eoi_state(cache, state).ok()?.is_match())
+        let charge = || transitions_left.checked_sub(1).map(|left| *transitions_left = left);
+        Some(matches!(run_dfa(dfa, cache, name, charge)?, Verdict::Match))
     }
+}
+
+/// The result of matching a whole name.
+pub(crate) enum Verdict {
+    Match,
+    NoMatch,
+    /// No name matches that starts with this many of the same bytes.
+    DeadPrefix(usize),
+}
+
+/// Matches a name. Calls `charge` before it computes a transition, and stops if that fails.
+pub(crate) fn run_dfa(
+    dfa: &DFA,
+    cache: &mut Cache,
+    name: &str,
+    mut charge: impl FnMut() -> Option<()>,
+) -> Option<Verdict> {
+    let mut state = dfa.start_state(cache, &start::Config::new().anchored(Anchored::Yes)).ok()?;
+    for (index, byte) in name.bytes().enumerate() {
+        if state.is_tagged() || dfa.next_state_untagged(cache, state, byte).is_unknown() {
+            charge()?;
+        }
+        state = dfa.next_state(cache, state, byte).ok()?;
+        if state.is_dead() {
+            return Some(Verdict::DeadPrefix(index + 1));
+        }
+    }
+    let is_match = dfa.next_eoi_state(cache, state).ok()?.is_match();
+    Some(if is_match { Verdict::Match } else { Verdict::NoMatch })
 }
 
 /// Compiles a pattern like [`Matcher::new`], but only for topic names, which are ASCII. The caller
