@@ -168,14 +168,15 @@ impl JobQueue {
     }
 
     /// Runs the job whose turn it is, if there is any. Returns its duration if it belongs to a
-    /// request, and otherwise zero.
+    /// request. Otherwise returns the CPU time by which it has delayed earlier completions.
     pub(super) fn run_next(&mut self, broker: &mut Broker) -> Duration {
         let next = self.sole.take().map(|job| ((self.now, 0), job));
         let Some(((starts_at, _), job)) = next.or_else(|| self.ready.pop_first()) else {
             return Duration::ZERO;
         };
         self.queued -= 1;
-        let started_at = self.timer.start();
+        let delays_others = job.request.is_none() && !broker.completions.is_empty();
+        let (cpu_before, started_at) = (delays_others.then(thread_cpu_time), self.timer.start());
         (job.work)(broker);
         let elapsed = started_at.elapsed();
         let elapsed_ns = u64::try_from(elapsed.as_nanos()).unwrap_or(0);
@@ -183,7 +184,7 @@ impl JobQueue {
         self.now = starts_at.max(self.now + elapsed_ns / (self.ready.len() as u64 + 2));
         let Some(request) = job.request else {
             self.timer.stop(started_at, queuing_function(job.source));
-            return Duration::ZERO;
+            return cpu_before.map_or(Duration::ZERO, |it| thread_cpu_time().saturating_sub(it));
         };
         if let Some(cpu_ms) = self.timer.record(elapsed) {
             let (principal, host) = (&*request.client.principal, &request.client.host[1..]);

@@ -19,7 +19,7 @@ use crate::metrics::Metrics;
 /// The maximum number of jobs per fsync, which bounds the latency of the first one.
 const MAX_JOBS_PER_SYNC: usize = 4_096;
 
-/// An idle disk takes a commit group once its requests have run this long, even if more wait.
+/// An idle disk takes a commit group once its jobs have run this long, even if more wait.
 const MAX_GROUP_TIME: Duration = Duration::from_millis(4);
 
 /// The size at which a commit group is full, in bytes. Larger groups barely improve throughput.
@@ -99,7 +99,7 @@ pub(super) struct LocalLoop {
     metrics: Metrics,
     /// The number of jobs run since the last fsync started.
     unsynced_jobs: usize,
-    /// The time that those of clients have taken.
+    /// The time by which they have delayed the next fsync.
     unsynced_time: Duration,
     /// The fsyncs in progress. The disk is busy with the first.
     syncs: VecDeque<PendingSync>,

@@ -30,6 +30,7 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::{Decodable, Request};
 use ring::pbkdf2;
+use rustix::time::{ClockId, clock_gettime};
 use straum::api::server::ServerState;
 use straum::broker::handle::BrokerHandle;
 use straum::broker::{Broker, WriteError};
@@ -659,6 +660,25 @@ fn writes_are_invisible_between_apply_and_fsync() {
         assert!(broker.image().topic("t").is_some() && broker.image().users().contains("alice"));
         assert_eq!((read.await, coordinated.await), (Ok(true), Ok(true)));
         assert!(topic_survives_kill(dir));
+    });
+}
+
+#[test]
+fn background_jobs_do_not_hold_up_an_fsync() {
+    let dir = tempfile::tempdir().unwrap();
+    run_standalone(open_engine(dir.path()), |brokers| async move {
+        let (broker, mut batch) = (brokers.handle(0), WriteBatch::default());
+        batch.push(&registers::set_register("r", b"value"));
+        let start = block_broker_thread(broker);
+        let _written = broker.propose(batch);
+        let _scanned = broker.read_local(|_| {
+            let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap();
+            let end = cpu_time() + Duration::from_millis(10);
+            while cpu_time() < end {}
+        });
+        let unsynced_bytes = broker.read_local(|broker| broker.engine().unsynced_bytes());
+        drop(start);
+        assert_eq!(unsynced_bytes.await, Ok(0));
     });
 }
 
