@@ -445,18 +445,31 @@ impl ApiCall {
         &self,
         handler: GroupHandler<Q, Q::Response>,
     ) -> HandlerFuture<'_> {
-        let handler = move |coordinator: &mut CoordinatorContext<'_>,
-                            request: &Arc<Q>,
-                            context: &RequestContext| {
-            context.reserve_response(handler(coordinator, request, context)?)
-        };
         self.run_after_earlier_responses(move |call, request: Q| async move {
-            let request = Arc::new(request);
-            let response =
-                with_coordinator_timeout(call.invoke_coordinator(&request, handler)).await;
-            call.encode_response(response.unwrap_or_else(|error| request.error_response(error)))
-                .await
+            call.encode_response(call.coordinator_response(request, handler).await).await
         })
+    }
+
+    /// Returns the response that a handler in the group coordinator gives to a decoded request.
+    pub(super) async fn coordinator_response<Q: CoordinatorRequest>(
+        &self,
+        request: Q,
+        handler: impl Fn(
+            &mut CoordinatorContext<'_>,
+            &Arc<Q>,
+            &RequestContext,
+        ) -> Result<Q::Response, ResponseError>
+        + Clone
+        + Send
+        + 'static,
+    ) -> Q::Response {
+        let request = Arc::new(request);
+        let response = self.invoke_coordinator(&request, move |coordinator, request, context| {
+            context.reserve_response(handler(coordinator, request, context)?)
+        });
+        with_coordinator_timeout(response)
+            .await
+            .unwrap_or_else(|error| request.error_response(error))
     }
 
     /// Runs a handler that reads any number of groups, in as many jobs as it needs.

@@ -1,8 +1,6 @@
 //! `ConsumerGroupHeartbeat`: joins a group, keeps the membership alive, or leaves the group, in the
 //! consumer protocol (KIP-848).
 
-use std::sync::Arc;
-
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, GroupId,
@@ -10,22 +8,50 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 
 use super::to_wire_message;
-use crate::api::call::{CoordinatorRequest, RequestContext};
+use crate::api::call::{ApiCall, CloseConnection, CoordinatorRequest, RequestContext};
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::MAX_TOPIC_NAMES;
 use crate::groups::assignor::Assignor;
+use crate::metadata::patterns::compile_nfa;
 use crate::protocol::batch::StaticApiError;
 
 /// The first version in which members generate their own member ids.
 const FIRST_VERSION_WITH_CLIENT_MEMBER_IDS: i16 = 1;
 
-pub(crate) fn handle(
+/// A pattern is cheap to compile up to these sizes of its text and its automaton, in bytes.
+const SMALL_PATTERN_BYTES: usize = 128;
+const SMALL_NFA_BYTES: usize = 16 * 1024;
+
+pub(crate) async fn handle(
+    call: ApiCall,
+    request: ConsumerGroupHeartbeatRequest,
+) -> Result<ConsumerGroupHeartbeatResponse, CloseConnection> {
+    let mut validity = validate_request(&request, call.context.version);
+    if let Some(pattern) = &request.subscribed_topic_regex
+        && validity.is_ok()
+        && request.member_epoch >= 0 // A member can leave with any pattern.
+        && (pattern.len() > SMALL_PATTERN_BYTES || compile_nfa(pattern, SMALL_NFA_BYTES).is_err())
+    {
+        call.expect_elements(usize::MAX);
+        tokio::task::yield_now().await;
+        validity = compile_nfa(pattern, usize::MAX)
+            .map(drop)
+            .map_err(|reason| (ResponseError::InvalidRegularExpression, reason));
+    }
+    let response = call.coordinator_response(request, move |coordinator, request, context| {
+        heartbeat(coordinator, request, context, validity)
+    });
+    Ok(response.await)
+}
+
+fn heartbeat(
     coordinator: &mut CoordinatorContext<'_>,
-    request: &Arc<ConsumerGroupHeartbeatRequest>,
+    request: &ConsumerGroupHeartbeatRequest,
     context: &RequestContext,
+    validity: Result<(), StaticApiError>,
 ) -> Result<ConsumerGroupHeartbeatResponse, ResponseError> {
     let group = coordinator.group(&request.group_id)?;
-    let checked = validate_request(request, context.version).and_then(|()| {
+    let checked = validity.and_then(|()| {
         let authorizer = context.authorizer(group.image);
         // The group rejects a longer list.
         let mut names = request.subscribed_topic_names.iter().flatten().take(MAX_TOPIC_NAMES);

@@ -27,7 +27,6 @@ use super::partitions::{PartitionId, PartitionSet};
 use super::stored::{GroupType, StoredGroup, StoredMember};
 use super::{ClientInfo, Group, OffsetCommitter, copy_str};
 use crate::metadata::image::MetadataImage;
-use crate::metadata::patterns;
 use crate::metadata::topics::MAX_TOTAL_PARTITIONS;
 use crate::protocol::batch::StaticApiError;
 use member::{ConsumerMember, ConsumerState, SubscriptionStatus};
@@ -188,12 +187,6 @@ impl ConsumerGroup {
                 .ok_or((ResponseError::GroupMaxSizeReached, reason))?;
         }
         if let Some(pattern) = &request.subscribed_topic_regex {
-            if !pattern.is_empty()
-                && self.members.iter().all(|other| other.info().pattern != *pattern)
-            {
-                patterns::compile_nfa(pattern, usize::MAX)
-                    .map_err(|reason| (ResponseError::InvalidRegularExpression, reason))?;
-            }
             info.pattern = copy_str(pattern);
         }
         if let Some(name) = &request.server_assignor {

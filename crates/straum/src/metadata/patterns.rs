@@ -1,5 +1,4 @@
-//! Client-supplied regular expressions for topic names and transactional ids. They are compiled on
-//! the broker thread, so their cost is bounded.
+//! Client-supplied regular expressions for topic names and transactional ids, at a bounded cost.
 
 mod re2;
 
@@ -48,7 +47,8 @@ impl Matcher {
     /// Returns whether a name matches, or `None` if finding out would exceed the limit.
     pub fn is_match(&mut self, name: &str) -> Option<bool> {
         let Self { dfa, cache, transitions_left } = self;
-        let charge = || transitions_left.checked_sub(1).map(|left| *transitions_left = left);
+        let charge =
+            |_: &Cache| transitions_left.checked_sub(1).map(|left| *transitions_left = left);
         Some(matches!(run_dfa(dfa, cache, name, charge)?, Verdict::Match))
     }
 }
@@ -66,12 +66,12 @@ pub(crate) fn run_dfa(
     dfa: &DFA,
     cache: &mut Cache,
     name: &str,
-    mut charge: impl FnMut() -> Option<()>,
+    mut charge: impl FnMut(&Cache) -> Option<()>,
 ) -> Option<Verdict> {
     let mut state = dfa.start_state(cache, &start::Config::new().anchored(Anchored::Yes)).ok()?;
     for (index, byte) in name.bytes().enumerate() {
         if state.is_tagged() || dfa.next_state_untagged(cache, state, byte).is_unknown() {
-            charge()?;
+            charge(cache)?;
         }
         state = dfa.next_state(cache, state, byte).ok()?;
         if state.is_dead() {
@@ -105,7 +105,7 @@ fn compile(text: &str, max_char: char, max_bytes: usize) -> Result<NFA, &'static
         return Err("the pattern is longer than 16 KiB");
     }
     let pattern = re2::parse(text, max_char)
-        .filter(|it| expanded_size(it) <= MAX_EXPANDED_SIZE)
+        .filter(|it| expanded_size(it) <= MAX_EXPANDED_SIZE.min(max_bytes))
         .ok_or(INVALID)?;
     let whole = Hir::concat(vec![Hir::look(Look::Start), pattern, Hir::look(Look::End)]);
     let config = NFA::config()
@@ -177,8 +177,10 @@ mod tests {
         assert!(Matcher::new(&format!("({}ab){{100}}", "a|".repeat(1_000))).is_err());
         let scattered: String = ('\u{100}'..'\u{500}').step_by(2).collect();
         assert!(Matcher::new(&format!("[{scattered}]")).is_err());
-        let alternatives = scattered.chars().map(String::from).collect::<Vec<_>>().join("|");
-        assert!(Matcher::new(&alternatives).is_err());
+        let class: String = scattered.chars().take(60).collect();
+        assert!(expanded_size(&re2::parse(&format!("[{class}]"), char::MAX).unwrap()) >= 60);
+        let alternatives = scattered.chars().map(|it| format!(r"[a\x{{{:x}}}]|", u32::from(it)));
+        assert!(Matcher::new(&(alternatives.collect::<String>() + "xy")).is_err());
     }
 
     #[test]

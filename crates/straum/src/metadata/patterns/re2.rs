@@ -7,7 +7,7 @@
 
 use std::collections::HashSet;
 
-use regex_syntax::hir::{Class, ClassUnicode, ClassUnicodeRange, Hir, HirKind, Look, Repetition};
+use regex_syntax::hir::{Class, ClassUnicode, ClassUnicodeRange, Hir, Look, Repetition};
 
 /// The maximum depth of groups. Parsing and compiling are recursive.
 const MAX_DEPTH: usize = 64;
@@ -15,8 +15,9 @@ const MAX_DEPTH: usize = 64;
 /// The maximum total length of all groups, in bytes. Each group copies the ones nested in it.
 const MAX_GROUP_BYTES: usize = 64 * 1024;
 
-/// The maximum number of ranges in a class. Each repetition compiles them again.
-const MAX_CLASS_RANGES: usize = 128;
+/// The maximum number of different non-ASCII characters. It bounds the ranges of every class, which
+/// each alternative may copy.
+const MAX_NON_ASCII_CHARS: usize = 64;
 
 /// RE2's maximum count in `{n,m}`.
 const MAX_REPETITIONS: u32 = 1_000;
@@ -53,6 +54,7 @@ struct Parser<'a> {
     flags: Flags,
     group_names: HashSet<&'a str>,
     group_bytes: usize,
+    non_ascii_chars: HashSet<char>,
     /// The characters that classes are limited to.
     alphabet: ClassUnicode,
 }
@@ -66,8 +68,10 @@ pub(super) fn parse(pattern: &str, max_char: char) -> Option<Hir> {
         flags: Flags::default(),
         group_names: HashSet::new(),
         group_bytes: 0,
+        non_ascii_chars: HashSet::new(),
         alphabet,
     };
+    pattern.chars().try_for_each(|next| parser.admit(next).map(drop))?;
     parser.alternation(0).filter(|_| parser.rest.is_empty())
 }
 
@@ -125,6 +129,12 @@ fn unicode_property(name: &str) -> Option<&'static str> {
 }
 
 impl<'a> Parser<'a> {
+    /// Counts a character toward [`MAX_NON_ASCII_CHARS`].
+    fn admit(&mut self, character: char) -> Option<char> {
+        self.non_ascii_chars.extend((!character.is_ascii()).then_some(character));
+        (self.non_ascii_chars.len() <= MAX_NON_ASCII_CHARS).then_some(character)
+    }
+
     fn next_char(&mut self) -> Option<char> {
         let next = self.rest.chars().next()?;
         self.rest = &self.rest[next.len_utf8()..];
@@ -148,11 +158,7 @@ impl<'a> Parser<'a> {
         while self.skip("|") {
             branches.push(self.sequence(depth)?);
         }
-        // Single characters are merged into a class, which each further branch may copy.
-        Some(Hir::alternation(branches)).filter(|merged| match merged.kind() {
-            HirKind::Class(Class::Unicode(class)) => class.ranges().len() <= MAX_CLASS_RANGES,
-            _ => true,
-        })
+        Some(Hir::alternation(branches))
     }
 
     fn sequence(&mut self, depth: usize) -> Option<Hir> {
@@ -266,7 +272,7 @@ impl<'a> Parser<'a> {
             return Some(self.literal(literal));
         };
         class.intersect(&self.alphabet);
-        (class.ranges().len() <= MAX_CLASS_RANGES).then(|| Hir::class(Class::Unicode(class)))
+        Some(Hir::class(Class::Unicode(class)))
     }
 
     fn literal(&self, literal: char) -> Hir {
@@ -362,6 +368,6 @@ impl<'a> Parser<'a> {
         let (digits, rest) =
             self.rest.split_at_checked(len).filter(|_| !self.rest.starts_with('+'))?;
         self.rest = rest;
-        char::from_u32(u32::from_str_radix(digits, radix).ok()?)
+        self.admit(char::from_u32(u32::from_str_radix(digits, radix).ok()?)?)
     }
 }
