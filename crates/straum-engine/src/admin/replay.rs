@@ -343,7 +343,11 @@ impl<'a> Replay<'a> {
     }
 
     fn recovered_topic_register(&mut self, id: u128) -> String {
-        let name = format!("recovered-{id:032x}");
+        let (mut name, mut number) = (format!("recovered-{id:032x}"), 1);
+        while self.state.topic(&format!("{TOPIC_PREFIX}{name}")).is_some() {
+            number += 1;
+            name = format!("recovered-{id:032x}-{number}");
+        }
         let register = format!("{TOPIC_PREFIX}{name}");
         self.findings.recovered_topics.push(name);
         register
