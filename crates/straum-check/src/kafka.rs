@@ -15,7 +15,7 @@
 //!   messages.
 //! - `run`: the state shared by all clients.
 //! - [`machine`]: a `broker` process with its `disk` and network `proxy`.
-//! - [`fault`], `nemesis`: the kinds of faults, their schedule and their injection.
+//! - [`fault`], `nemesis`, `quota`: the kinds of faults, their schedule and their injection.
 
 mod admin;
 mod batch;
@@ -35,6 +35,7 @@ mod member;
 mod nemesis;
 mod producer;
 mod proxy;
+mod quota;
 mod recreated_topic;
 mod requests;
 mod run;
@@ -144,7 +145,7 @@ impl BrokersUnderTest {
 /// Runs the workload against `brokers`. Broker errors are recorded in the history, not returned.
 ///
 /// # Errors
-/// Fails if the topics or the share groups cannot be created.
+/// Fails if the topics or the share groups cannot be created, or a fault is unsupported.
 pub fn run(
     settings: &KafkaRunSettings,
     brokers: &mut BrokersUnderTest,
@@ -172,6 +173,11 @@ pub fn run(
     wait_for_coordinators(&run, &groups);
     let can_fail_over = matches!(brokers, BrokersUnderTest::Managed(machines, faults)
         if machines.len() > 1 && faults.contains(&BrokerFaultKind::Pause));
+    let has_quotas = matches!(brokers, BrokersUnderTest::Managed(_, faults)
+        if faults.contains(&BrokerFaultKind::Quota));
+    if has_quotas {
+        quota::require_support(&run)?;
+    }
     let nemeses = match brokers {
         BrokersUnderTest::External(_) => Vec::new(),
         BrokersUnderTest::Managed(machines, faults) => {
@@ -191,11 +197,14 @@ pub fn run(
     let mut elapsed_ns = 0;
     let crash = thread::scope(|scope| {
         scope.spawn(|| run.monitor_self_pauses(&done));
-        let clients = if settings.share {
+        let mut clients = if settings.share {
             start_queue_clients(scope, settings, &run, &share_groups)
         } else {
             start_clients(scope, settings, &run, &groups, can_fail_over)
         };
+        if has_quotas {
+            clients.push(scope.spawn(|| quota::run_rounds(&run, settings.fault_interval_ns, seed)));
+        }
         let crash = inject_faults(nemeses, &run, &mut reporter).err();
         elapsed_ns = run.active_time();
         run.end_workload();

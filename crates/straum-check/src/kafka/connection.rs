@@ -9,7 +9,7 @@ use super::requests::Request;
 use crate::history::OperationError;
 
 /// The `client.id` sent with every request.
-const CLIENT_ID: &str = "straum-check";
+pub(super) const CLIENT_ID: &str = "straum-check";
 
 /// The maximum response size. No request from these clients has a larger valid response.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;

@@ -23,11 +23,13 @@ pub enum BrokerFaultKind {
     SlowDisk,
     /// Requests and responses are delayed, dropped or truncated.
     Network,
+    /// Quotas throttle all producers and consumers.
+    Quota,
 }
 
 impl BrokerFaultKind {
     /// Every kind of fault.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Kill,
         Self::Pause,
         Self::Restart,
@@ -35,6 +37,7 @@ impl BrokerFaultKind {
         Self::FullDisk,
         Self::SlowDisk,
         Self::Network,
+        Self::Quota,
     ];
 
     /// Returns the name used on the command line.
@@ -47,13 +50,14 @@ impl BrokerFaultKind {
             Self::FullDisk => "full-disk",
             Self::SlowDisk => "slow-disk",
             Self::Network => "network",
+            Self::Quota => "quota",
         }
     }
 
     /// Returns the name used in the history and the report.
     pub fn display_name(self) -> &'static str {
         match self {
-            Self::Kill | Self::Pause | Self::Restart => self.name(),
+            Self::Kill | Self::Pause | Self::Restart | Self::Quota => self.name(),
             Self::Power => "power cut",
             Self::FullDisk => "full disk",
             Self::SlowDisk => "slow disk",
@@ -119,7 +123,7 @@ impl fmt::Display for BrokerFaultStep {
             Self::Inject(BrokerFaultKind::FullDisk | BrokerFaultKind::SlowDisk) => {
                 "the broker's disk"
             }
-            Self::Inject(BrokerFaultKind::Network) => "all clients",
+            Self::Inject(BrokerFaultKind::Network | BrokerFaultKind::Quota) => "all clients",
         })
     }
 }

@@ -108,6 +108,7 @@ impl BrokerMachine {
                 self.should_take_down()?
             }
             BrokerFaultKind::Pause => self.is_up()?,
+            BrokerFaultKind::Quota => false,
             BrokerFaultKind::FullDisk | BrokerFaultKind::SlowDisk | BrokerFaultKind::Network => {
                 true
             }
@@ -148,6 +149,7 @@ impl BrokerMachine {
                 self.disk()?.start_stalls(rng)?;
             }
             BrokerFaultKind::Network => self.proxy()?.inject_fault(),
+            BrokerFaultKind::Quota => return Err(fault_not_enabled_error()),
         }
         Ok(())
     }
@@ -158,6 +160,7 @@ impl BrokerMachine {
             BrokerFaultKind::FullDisk => self.disk()?.release_filled_space()?,
             BrokerFaultKind::SlowDisk => self.disk()?.stop_stalls(),
             BrokerFaultKind::Network => self.proxy()?.heal_fault(),
+            BrokerFaultKind::Quota => return Err(fault_not_enabled_error()),
             BrokerFaultKind::Kill | BrokerFaultKind::Restart | BrokerFaultKind::Power => {
                 if self.downed_by == Some(kind) {
                     self.start()?;

@@ -49,10 +49,10 @@ impl<'a> Nemesis<'a> {
     /// Fails if a system call fails or the broker has exited unexpectedly.
     pub(super) fn tick(&mut self, run: &SharedRunState, elapsed: Nanos) -> io::Result<()> {
         while let Some(step) = self.schedule.take_due(elapsed) {
-            if step.kind() == BrokerFaultKind::Pause {
-                self.is_pause_scheduled = !step.is_heal();
-            } else {
-                self.apply(run, step)?;
+            match step.kind() {
+                BrokerFaultKind::Pause => self.is_pause_scheduled = !step.is_heal(),
+                BrokerFaultKind::Quota => {} // A client injects it.
+                _ => self.apply(run, step)?,
             }
         }
         let pause_mode = run.state().pause_mode;

@@ -66,6 +66,8 @@ pub(super) struct LockedRunState {
     pub(super) outcomes: OutcomeCounts,
     pub(super) recreated_topic: RecreatedTopicState,
     pub(super) pause_mode: PauseMode,
+    /// Whether the `quota` fault is active.
+    pub(super) is_throttled: bool,
     process_count: u32,
     /// The highest end offset observed for each log.
     end_offsets: BTreeMap<KeyId, Offset>,

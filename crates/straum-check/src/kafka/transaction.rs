@@ -4,19 +4,21 @@
 //! Source: Kafka's `TransactionManager`.
 
 use std::collections::{HashMap, HashSet};
-use std::mem;
 use std::time::Duration;
+use std::{mem, thread};
 
 use super::batch::{self, ProducerSequence};
+use super::broker::is_responsive;
 use super::client::{Client, RESPONSE_TIMEOUT};
+use super::connection::Connection;
 use super::member::first_error;
 use super::producer::unix_time_ms;
 use super::requests::transactions::{
     self as requests, ConsumerGroupMetadata, ProducerIdAndEpoch, TransactionProtocol,
 };
-use super::requests::{CoordinatorKey, TopicPartition};
+use super::requests::{CoordinatorKey, ErrorCode, Request, TopicPartition};
 use super::run::{OperationContext, SharedRunState, back_off};
-use crate::history::{Action, KeyId, Offset, Outcome};
+use crate::history::{ABANDONED, Action, KeyId, Offset, OperationError, Outcome};
 
 /// `transaction.timeout.ms`: the time after which the broker aborts an open transaction.
 pub(super) const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(4);
@@ -103,36 +105,10 @@ impl<'r> TransactionalProducer<'r> {
     /// Produces one batch of new messages, unless the transaction has already failed.
     /// `source_values` has one element per message: the value it copies, if any.
     pub(super) fn send(&mut self, key: KeyId, source_values: &[Option<u64>]) {
-        let Some((producer_id, epoch)) = self.producer_id_and_epoch.filter(|_| self.can_commit)
-        else {
-            return;
-        };
+        let Some(identity) = self.producer_id_and_epoch.filter(|_| self.can_commit) else { return };
         let partition = self.run.topics.partition(key);
-        let values: Vec<u64> =
-            source_values.iter().map(|_| self.run.next_message_value()).collect();
-        let base_sequence = *self.sequences.entry(key).or_default();
-        let sequence =
-            ProducerSequence { producer_id, epoch, base_sequence, is_transactional: true };
-        let records = batch::encode(sequence, unix_time_ms(), &values, false);
-        let timeout_ms = i32::try_from(RESPONSE_TIMEOUT.as_millis()).unwrap_or(i32::MAX);
-        let (protocol, id) = (self.protocol, &self.transactional_id);
-        let request = requests::produce(protocol, id, &partition, &records, timeout_ms);
-        let invoke = |(&value, &copy_of)| {
-            let caller = OperationContext { copy_of, ..self.caller };
-            self.run
-                .record_invocation(caller, Action::Send { key, value, offset: None, record: None })
-        };
-        let operations: Vec<usize> = values.iter().zip(source_values).map(invoke).collect();
-        let added = if self.protocol == TransactionProtocol::V1 && self.added_logs.insert(key) {
-            let add_request = requests::add_partition_to_txn(
-                &self.transactional_id,
-                (producer_id, epoch),
-                &partition,
-            );
-            self.coordinator.call_until_definite(&add_request, first_error).map(drop)
-        } else {
-            Ok(())
-        };
+        let (request, operations) = self.invoke_batch(identity, key, source_values);
+        let added = self.add_partition(identity, key);
         self.client.route_to_leader(&partition);
         let sent =
             added.and_then(|()| self.client.call_until_definite(&request, |(code, _)| *code));
@@ -148,10 +124,82 @@ impl<'r> TransactionalProducer<'r> {
                 }
             });
         }
-        *self.sequences.entry(key).or_default() += i32::try_from(values.len()).unwrap_or(0);
         if self.can_commit {
             self.deliver_delayed_end(&partition);
         }
+    }
+
+    /// Builds the next `Produce` request for a log. Returns it with the history index of each
+    /// message.
+    fn invoke_batch(
+        &mut self,
+        (producer_id, epoch): ProducerIdAndEpoch,
+        key: KeyId,
+        source_values: &[Option<u64>],
+    ) -> (Request<(ErrorCode, Offset)>, Vec<usize>) {
+        let partition = self.run.topics.partition(key);
+        let values: Vec<u64> =
+            source_values.iter().map(|_| self.run.next_message_value()).collect();
+        let next = self.sequences.entry(key).or_default();
+        let sequence =
+            ProducerSequence { producer_id, epoch, base_sequence: *next, is_transactional: true };
+        *next += i32::try_from(values.len()).unwrap_or(0);
+        let records = batch::encode(sequence, unix_time_ms(), &values, false);
+        let timeout_ms = i32::try_from(RESPONSE_TIMEOUT.as_millis()).unwrap_or(i32::MAX);
+        let (protocol, id) = (self.protocol, &self.transactional_id);
+        let request = requests::produce(protocol, id, &partition, &records, timeout_ms);
+        let invoke = |(&value, &copy_of)| {
+            let caller = OperationContext { copy_of, ..self.caller };
+            self.run
+                .record_invocation(caller, Action::Send { key, value, offset: None, record: None })
+        };
+        (request, values.iter().zip(source_values).map(invoke).collect())
+    }
+
+    /// Adds a log to the transaction, if the protocol requires that.
+    fn add_partition(&mut self, identity: ProducerIdAndEpoch, key: KeyId) -> Result<(), Outcome> {
+        if self.protocol == TransactionProtocol::V2 || !self.added_logs.insert(key) {
+            return Ok(());
+        }
+        let partition = self.run.topics.partition(key);
+        let request = requests::add_partition_to_txn(&self.transactional_id, identity, &partition);
+        self.coordinator.call_until_definite(&request, first_error).map(drop)
+    }
+
+    /// Aborts the transaction while batches for `key` wait on a throttled connection, as librdkafka
+    /// can after a disconnect. Then commits a transaction with the same log and epoch, which must
+    /// not include those batches. Requires protocol version 1.
+    pub(super) fn abort_while_throttled(&mut self, key: KeyId) {
+        self.can_commit = self.can_commit && self.abandon_batches(key).is_some();
+        self.end_transaction(false);
+        if let Some(identity) = self.producer_id_and_epoch
+            && self.begin()
+        {
+            self.can_commit = self.add_partition(identity, key).is_ok();
+            thread::sleep(TRANSACTION_TIMEOUT / 4);
+            self.end_transaction(true);
+        }
+        self.producer_id_and_epoch = None; // The next sequence number is unknown.
+    }
+
+    /// Sends three batches, and disconnects after the response to the first. Returns `None` unless
+    /// the broker has run since they arrived: no broker can detect a delay that it did not observe.
+    fn abandon_batches(&mut self, key: KeyId) -> Option<()> {
+        let (run, identity) = (self.run, self.producer_id_and_epoch?);
+        self.add_partition(identity, key).ok()?;
+        let broker = run.listen_address_of(run.next_broker_address());
+        let mut connection = Connection::open(broker).ok()?;
+        let mut next_batch = || {
+            let (request, operations) = self.invoke_batch(identity, key, &[None]);
+            let reason = OperationError { code: ABANDONED, text: "producer disconnected".into() };
+            run.record_outcome(operations[0], Outcome::Info(reason), |_| ());
+            request
+        };
+        connection.call(&next_batch(), RESPONSE_TIMEOUT).ok()?;
+        connection.send(&next_batch()).ok()?;
+        connection.send(&next_batch()).ok()?;
+        back_off();
+        is_responsive(broker).then_some(())
     }
 
     /// Adds a group's offset commit to the transaction. `caller` is the group member.

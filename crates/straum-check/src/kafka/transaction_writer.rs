@@ -37,6 +37,10 @@ pub(super) fn run_transactions(
         if run.is_workload_over() || !producer.begin() {
             return;
         }
+        if protocol == TransactionProtocol::V1 && run.state().is_throttled && rng.bool() {
+            producer.abort_while_throttled(keys[rng.usize(..keys.len())]);
+            continue;
+        }
         let count = produce_random_batches(&mut producer, &keys, &mut rng);
         let commits = rng.u32(..TRANSACTIONS_PER_ABORT) > 0;
         match rng.u32(..4 * TRANSACTIONS_PER_FAULT) {

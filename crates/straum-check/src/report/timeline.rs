@@ -92,6 +92,7 @@ fn describe_fault(fault: &Fault) -> String {
         "full disk" => format!("the broker's disk was full {time}"),
         "slow disk" => format!("the broker's disk stalled intermittently {time}"),
         "network fault" => format!("requests and responses were delayed or dropped {time}"),
+        "quota" => format!("producers and consumers were throttled {time}"),
         "partition" => format!("the network was partitioned {time}: {target}"),
         kind => format!("{kind}, {target}, {time}"),
     }

@@ -166,6 +166,7 @@ pub(crate) struct KafkaArgs {
     /// - restart: sends SIGTERM, then restarts the broker
     /// - pause: sends SIGSTOP, then resumes the broker
     /// - network: delays, drops or truncates requests and responses
+    /// - quota: throttles producers and consumers with a client quota
     /// - power: discards writes that were not fsynced (requires root)
     /// - full-disk, slow-disk: fills or stalls the broker's disk (requires root)
     #[arg(long, value_name = "FAULTS", value_delimiter = ',', verbatim_doc_comment)]

@@ -1,4 +1,4 @@
-//! Topic administration and metadata requests.
+//! Administration and metadata requests.
 
 use std::collections::BTreeMap;
 
@@ -82,6 +82,30 @@ pub(in crate::kafka) fn describe_configs(
                 Ok((source == DYNAMIC_TOPIC_CONFIG).then_some(config))
             })?;
             Ok((code, configs.into_iter().flatten().collect()))
+        })
+    })
+}
+
+/// Builds an `AlterClientQuotas` request that sets or removes a client ID's `(produce, fetch)`
+/// quotas, in bytes per second. The response is an error code.
+pub(in crate::kafka) fn alter_client_quotas(
+    client_id: &str,
+    rates: Option<(f64, f64)>,
+) -> Request<ErrorCode> {
+    let (produce, fetch) = rates.unwrap_or_default();
+    let quotas = [("producer_byte_rate", produce), ("consumer_byte_rate", fetch)];
+    let body = ByteWriter::default().array([client_id], |writer, id| {
+        writer
+            .array([id], |w, id| w.string("client-id").string(id))
+            .array(quotas, |w, (key, rate)| {
+                w.string(key).raw(&rate.to_be_bytes()).i8(rates.is_none().into())
+            })
+    });
+    build_request((49, 0), body.i8(0), |reader| {
+        read_single_result(reader, |reader| {
+            let (code, _message) = (reader.i16()?, reader.string()?);
+            let _entity = reader.array(|r| Ok((r.string()?, r.string()?)))?;
+            Ok(code)
         })
     })
 }
