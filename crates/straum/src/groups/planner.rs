@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use foldhash::HashMap;
 use kafka_protocol::protocol::StrBytes;
-use regex_automata::hybrid::dfa::{Cache, DFA};
+use regex_automata::hybrid::dfa::DFA;
 use uuid::Uuid;
 
 use super::ClientInfo;
@@ -184,7 +184,6 @@ fn matching_topics<'a>(
     let config = DFA::config().cache_capacity(DFA_CACHE_BYTES).skip_cache_capacity_check(true);
     let dfa = DFA::builder().configure(config).build_from_nfa(nfa).map_err(|_| TOO_MUCH_WORK)?;
     let (mut cache, mut built_bytes) = (dfa.create_cache(), 0);
-    let (mut last_bytes, mut max_state_bytes) = (cache.memory_usage(), 0);
     let (mut topics, mut matches, mut dead_prefix) = (image.topics_from(""), Vec::new(), None);
     while let Some(topic) = topics.next() {
         if let Some(prefix) = dead_prefix.take().filter(|prefix| topic.name.starts_with(prefix)) {
@@ -195,12 +194,7 @@ fn matching_topics<'a>(
         // The broker's thread must assume that each byte builds a new state.
         let byte_work = if budget.fits_inline() { transition_cost } else { 1 };
         budget.spend(LOOKUP_WORK / 2 + topic.name.len() * byte_work / 2)?;
-        let charge = |cache: &Cache| {
-            // A transition to a known state builds it again, although the cache does not grow.
-            max_state_bytes = max_state_bytes.max(cache.memory_usage().saturating_sub(last_bytes));
-            last_bytes = cache.memory_usage();
-            budget.spend(edge_work + max_state_bytes.min(transition_cost) / 8).ok()
-        };
+        let charge = || budget.spend(edge_work).ok();
         match run_dfa(&dfa, &mut cache, &topic.name, charge).ok_or(TOO_MUCH_WORK)? {
             Verdict::Match => matches.push(topic),
             Verdict::NoMatch => {}

@@ -47,8 +47,7 @@ impl Matcher {
     /// Returns whether a name matches, or `None` if finding out would exceed the limit.
     pub fn is_match(&mut self, name: &str) -> Option<bool> {
         let Self { dfa, cache, transitions_left } = self;
-        let charge =
-            |_: &Cache| transitions_left.checked_sub(1).map(|left| *transitions_left = left);
+        let charge = || transitions_left.checked_sub(1).map(|left| *transitions_left = left);
         Some(matches!(run_dfa(dfa, cache, name, charge)?, Verdict::Match))
     }
 }
@@ -66,12 +65,12 @@ pub(crate) fn run_dfa(
     dfa: &DFA,
     cache: &mut Cache,
     name: &str,
-    mut charge: impl FnMut(&Cache) -> Option<()>,
+    mut charge: impl FnMut() -> Option<()>,
 ) -> Option<Verdict> {
     let mut state = dfa.start_state(cache, &start::Config::new().anchored(Anchored::Yes)).ok()?;
     for (index, byte) in name.bytes().enumerate() {
         if state.is_tagged() || dfa.next_state_untagged(cache, state, byte).is_unknown() {
-            charge(cache)?;
+            charge()?;
         }
         state = dfa.next_state(cache, state, byte).ok()?;
         if state.is_dead() {
