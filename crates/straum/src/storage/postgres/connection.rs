@@ -6,7 +6,7 @@ use std::future::poll_fn;
 use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -46,6 +46,9 @@ const ADMIT_CONNECTION: &str = "
                 OR query_start < now() - interval '2 seconds'
                     AND wait_event = 'ClientRead' AND backend_xid IS NOT NULL
             ))
+    ), EXISTS (
+        SELECT FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace
+        WHERE nspname = $3 AND relname = 'cluster'
     )";
 
 /// The parameters of a statement.
@@ -94,6 +97,11 @@ pub enum PostgresError {
     /// The server does not accept writes.
     #[error("the server is a standby or read-only; name the primary in the URL, or all servers")]
     ReadOnly,
+    /// The server accepts writes, but the cluster may be on another one.
+    #[error(
+        "the server lacks the cluster's schema; if it was reinitialized, rebuild it as a standby"
+    )]
+    NoSchema,
     /// The server does not flush its writes.
     #[error("the server runs with fsync = off, which loses acknowledged records; set fsync = on")]
     FsyncOff,
@@ -172,7 +180,7 @@ impl PostgresError {
             Self::NoHost(errors) => errors.iter().all(|(_, error)| {
                 error.is_transient() || errors.len() > 1 && matches!(error, Self::ReadOnly)
             }),
-            Self::ConnectTimeout(_) | Self::Timeout(_) | Self::Warning(_) => true,
+            Self::ConnectTimeout(_) | Self::Timeout(_) | Self::Warning(_) | Self::NoSchema => true,
             Self::Client(error) => hint(error).is_empty(),
             _ => false,
         }
@@ -257,6 +265,7 @@ pub struct HostRole {
     pub is_primary: bool,
     /// Its setting `synchronous_standby_names`.
     pub standby_names: String,
+    has_schema: bool,
 }
 
 /// A client for one schema, on whichever host is the primary.
@@ -271,6 +280,8 @@ pub struct Database {
     preferred_host: AtomicUsize,
     /// The number of unconfirmed statements. Each casts doubt on all older connections.
     unconfirmed: AtomicU64,
+    /// Whether any host has had the cluster's tables.
+    has_seen_schema: AtomicBool,
 }
 
 impl fmt::Debug for Database {
@@ -293,6 +304,7 @@ impl Database {
             connections: Default::default(),
             preferred_host: AtomicUsize::new(0),
             unconfirmed: AtomicU64::new(0),
+            has_seen_schema: AtomicBool::new(false),
         }))
     }
 
@@ -427,13 +439,23 @@ impl Database {
     }
 
     /// Connects to the first host that is a primary. `comment` starts the connection's statements.
+    ///
+    /// A primary without the schema may be a server that has lost its disk. It is used only if no
+    /// host has ever had the schema, or all confirm that it was dropped.
     async fn connect(&self, comment: &str) -> Result<Session, PostgresError> {
         let count = self.config.hosts.len();
         let (first, mut errors) = (self.preferred_host.load(Ordering::Relaxed), Vec::new());
+        let (mut empty_primary, mut are_all_empty) = (None, true);
         for host in (first..first + count).map(|host| host % count) {
-            match self.connect_to(host, comment).await {
+            let connected = self.connect_to(host, comment).await;
+            are_all_empty &= connected.as_ref().is_ok_and(|(_, role)| !role.has_schema);
+            match connected {
                 Ok((_, HostRole { is_primary: false, .. })) => {
                     errors.push((self.config.host_name(host), PostgresError::ReadOnly));
+                }
+                Ok((session, HostRole { has_schema: false, .. })) => {
+                    errors.push((self.config.host_name(host), PostgresError::NoSchema));
+                    empty_primary.get_or_insert(session);
                 }
                 Ok((session, _)) => {
                     // A statement that has failed meanwhile knows better.
@@ -444,7 +466,9 @@ impl Database {
                 Err(error) => errors.push((self.config.host_name(host), error)),
             }
         }
-        Err(PostgresError::NoHost(errors))
+        empty_primary
+            .filter(|_| are_all_empty || !self.has_seen_schema.load(Ordering::Relaxed))
+            .ok_or(PostgresError::NoHost(errors))
     }
 
     /// Connects to every host once, and returns its name and its role.
@@ -475,8 +499,9 @@ impl Database {
         let unconfirmed = self.unconfirmed.load(Ordering::Relaxed);
         let (client, mut connection) = self.config.for_host(host).connect(self.tls.clone()).await?;
         let mut messages = stream::poll_fn(move |context| connection.poll_message(context)).boxed();
-        let prefix = self.comment_prefix();
-        let values = [(&prefix as _, Type::TEXT), (&comment as _, Type::TEXT)];
+        let (prefix, schema) = (self.comment_prefix(), self.schema());
+        let values =
+            [(&prefix as _, Type::TEXT), (&comment as _, Type::TEXT), (&schema as _, Type::TEXT)];
         let row = {
             // These warnings concern no commit: they come from the startup, or name a backend that
             // has already exited.
@@ -491,8 +516,12 @@ impl Database {
         if !row.try_get::<_, bool>(1)? {
             return Err(PostgresError::FsyncOff);
         }
-        let role =
-            HostRole { is_primary: !row.try_get::<_, bool>(0)?, standby_names: row.try_get(2)? };
+        let role = HostRole {
+            is_primary: !row.try_get::<_, bool>(0)?,
+            standby_names: row.try_get(2)?,
+            has_schema: row.try_get(4)?,
+        };
+        self.has_seen_schema.fetch_or(role.has_schema, Ordering::Relaxed);
         Ok((Session { client, messages, host, unconfirmed }, role))
     }
 }

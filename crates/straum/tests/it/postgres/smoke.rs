@@ -6,7 +6,7 @@ use super::broker::{Broker, bucket_url};
 use super::proxy::{Fault, Proxy};
 use super::rules::{ALL_RULES, cancel_commit};
 use super::run;
-use super::server::Server;
+use super::server::{Server, url};
 use super::workload::exercise;
 use crate::common::{NON_IDEMPOTENT, batch, produce_request};
 
@@ -29,6 +29,22 @@ fn cluster_works_with_a_database_and_a_bucket() {
 #[test]
 fn databases_of_all_releases_are_served() {
     run(crate::releases::check_databases());
+}
+
+#[test]
+fn reinitialized_host_neither_splits_nor_halts_the_cluster() {
+    run(async {
+        let (mut server, empty) = (Server::primary().await, Server::primary().await);
+        let first = Broker::start(&[&server.url()]).await;
+        first.produce("before").await;
+        let second = Broker::start(&[&url(&[empty.port, server.port])]).await;
+        assert_eq!(empty.sql("SELECT to_regnamespace('straum')").await, "");
+        server.crash();
+        second.wait_for_log("rebuild it as a standby").await;
+        server.start().await;
+        second.produce("after").await;
+        assert_eq!(second.consume_through("after").await, ["before", "after"]);
+    });
 }
 
 #[test]
