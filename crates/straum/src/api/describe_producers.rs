@@ -1,7 +1,7 @@
 //! `DescribeProducers`: lists a partition's idempotent producers and the start offsets of their
 //! open transactions.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::describe_producers_response::{
@@ -20,9 +20,10 @@ pub(crate) async fn handle(
     request: DescribeProducersRequest,
 ) -> Result<DescribeProducersResponse, CloseConnection> {
     call.read_barrier().await?;
-    let mut seen = HashSet::new();
+    let mut seen = HashMap::<_, HashSet<_>>::new();
     let topics = request.topics.into_iter().map(|mut topic| {
-        topic.partition_indexes.retain(|index| seen.insert((topic.name.clone(), *index)));
+        let seen = seen.entry(topic.name.clone()).or_default();
+        topic.partition_indexes.retain(|index| seen.insert(*index));
         (topic.name, topic.partition_indexes)
     });
     let describe = |broker: &Broker, context: &RequestContext, topic: &TopicName, index: &i32| {
