@@ -32,7 +32,13 @@ pub(crate) async fn handle(
         && request.member_epoch >= 0 // A member can leave with any pattern.
         && (pattern.len() > SMALL_PATTERN_BYTES || compile_nfa(pattern, SMALL_NFA_BYTES).is_err())
     {
+        let image = call.image_where(|it| it.authorize_group(&request.group_id).is_ok()).await?;
+        if let Err(error) = call.context.authorizer(&image).authorize_group(&request.group_id) {
+            return Ok(request.error_response(error));
+        }
+        drop(image);
         call.expect_elements(usize::MAX);
+        let _turn = call.server.pattern_turn.lock().await;
         tokio::task::yield_now().await;
         validity = compile_nfa(pattern, usize::MAX)
             .map(drop)

@@ -39,6 +39,8 @@ pub struct ServerState {
     /// The runtime for large requests. Without one, they run on their connection's task, and delay
     /// the other connections of that thread.
     pub large_requests: Option<Handle>,
+    /// Held to compile a subscription's pattern there, so that those occupy only one thread.
+    pub(super) pattern_turn: Mutex<()>,
     /// The SASL authentication state.
     pub auth: Authenticator,
     /// The prefetcher for consumers that are catching up from object storage.
@@ -65,6 +67,7 @@ impl ServerState {
             large_admin_write: Mutex::default(),
             limits,
             large_requests: None,
+            pattern_turn: ().into(),
             activity: Activity::new(system::now()),
             broker,
             metrics,
