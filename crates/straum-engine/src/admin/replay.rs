@@ -336,9 +336,12 @@ impl<'a> Replay<'a> {
         if let Some(old_id) = old.filter(|_| is_creation).map(|old| old.id)
             && let Some(value) = self.state.registers.get(register).cloned()
         {
+            // The old topic may already have a recovered name, which it must not get again.
+            let recovered = self.recovered_topic_register(old_id);
+            let old_name = register.strip_prefix(TOPIC_PREFIX);
+            self.findings.recovered_topics.retain(|name| Some(&**name) != old_name);
             self.state.registers.remove(&register.into());
-            let register = self.recovered_topic_register(old_id);
-            self.state.registers.insert(register.into(), value);
+            self.state.registers.insert(recovered.into(), value);
         }
     }
 

@@ -481,23 +481,26 @@ fn lost_entry_costs_only_its_own_records() {
 
 #[test]
 fn recovered_topic_gets_an_unused_name() {
-    let (location, mut journal, _) = populate(true, 1, 0);
-    for (register, id) in [(&*format!("topic/recovered-{:032x}", 8), 7), ("topic/LOST", 8)] {
-        let (partitions, max_total_partitions, metadata) = (1, 99, b"m");
-        journal.write(&[Command::PutTopic {
-            register,
-            id,
-            partitions,
-            max_total_partitions,
-            metadata,
-        }]);
-    }
-    (0..3).for_each(|_| _ = journal.append(&topic_log(8, 0), b"p0"));
-    let location = destroy(&without_newest_segments(&location, 99), "entry/", b"topic/LOST");
+    let name = format!("recovered-{:032x}", 8);
+    let (other, lost) = ((&*format!("topic/{name}"), 7), ("topic/LOST", 8));
+    for topics in [[other, lost], [lost, other]] {
+        let (location, mut journal, _) = populate(true, 1, 0);
+        for (register, id) in topics {
+            journal.write(&[Command::PutTopic {
+                register,
+                id: u128::from(id),
+                partitions: 1,
+                max_total_partitions: 99,
+                metadata: b"m",
+            }]);
+            (0..3).for_each(|_| _ = journal.append(&topic_log(id, 0), b"p0"));
+        }
+        let location = destroy(&without_newest_segments(&location, 99), "entry/", b"topic/LOST");
 
-    assert_eq!(verify(&location).recovered_topics, [format!("recovered-{:032x}-2", 8)]);
-    repair(&location);
-    assert_eq!(location.start(false).unwrap().append(&topic_log(8, 0), b"p0"), 3);
+        assert_eq!(verify(&location).recovered_topics, [format!("{name}-2")]);
+        repair(&location);
+        assert_eq!(location.start(false).unwrap().append(&topic_log(8, 0), b"p0"), 3);
+    }
 }
 
 #[test]
