@@ -43,6 +43,7 @@ function openCreateDialog() {
     submitLabel: 'Create',
     submit: async values => {
       const { user, password } = values
+      if (user === '*') throw new Error('In ACLs, * stands for all users. Choose another name.')
       await callApi(created === user ? 'set-password' : 'create-user', { user, password })
       created = user
       const bindings = accessBindings(`User:${user}`, values)
