@@ -5,8 +5,8 @@ use std::fmt::{self, Write};
 use std::future::poll_fn;
 use std::ops::Range;
 use std::pin::pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -99,9 +99,10 @@ pub enum PostgresError {
     ReadOnly,
     /// The server accepts writes, but the cluster may be on another one.
     #[error(
-        "the server lacks the cluster's schema; if it was reinitialized, rebuild it as a standby"
+        "the server does not have this cluster; if it was reinitialized, rebuild it as a standby (a \
+         new cluster is created only while all hosts are reachable)"
     )]
-    NoSchema,
+    NoCluster,
     /// The server does not flush its writes.
     #[error("the server runs with fsync = off, which loses acknowledged records; set fsync = on")]
     FsyncOff,
@@ -180,7 +181,7 @@ impl PostgresError {
             Self::NoHost(errors) => errors.iter().all(|(_, error)| {
                 error.is_transient() || errors.len() > 1 && matches!(error, Self::ReadOnly)
             }),
-            Self::ConnectTimeout(_) | Self::Timeout(_) | Self::Warning(_) | Self::NoSchema => true,
+            Self::ConnectTimeout(_) | Self::Timeout(_) | Self::Warning(_) | Self::NoCluster => true,
             Self::Client(error) => hint(error).is_empty(),
             _ => false,
         }
@@ -265,7 +266,7 @@ pub struct HostRole {
     pub is_primary: bool,
     /// Its setting `synchronous_standby_names`.
     pub standby_names: String,
-    has_schema: bool,
+    has_cluster: bool,
 }
 
 /// A client for one schema, on whichever host is the primary.
@@ -280,8 +281,8 @@ pub struct Database {
     preferred_host: AtomicUsize,
     /// The number of unconfirmed statements. Each casts doubt on all older connections.
     unconfirmed: AtomicU64,
-    /// Whether any host has had the cluster's tables.
-    has_seen_schema: AtomicBool,
+    /// The cluster's id, once it is known, if there are several hosts to choose from.
+    cluster_id: OnceLock<String>,
 }
 
 impl fmt::Debug for Database {
@@ -304,12 +305,19 @@ impl Database {
             connections: Default::default(),
             preferred_host: AtomicUsize::new(0),
             unconfirmed: AtomicU64::new(0),
-            has_seen_schema: AtomicBool::new(false),
+            cluster_id: OnceLock::new(),
         }))
     }
 
     pub(super) fn schema(&self) -> &str {
         self.config.schema()
+    }
+
+    /// Makes all later statements avoid hosts that have another cluster.
+    pub(super) fn pin_cluster(&self, id: &str) {
+        if self.config.hosts.len() > 1 && self.cluster_id.set(id.into()).is_ok() {
+            self.unconfirmed.fetch_add(1, Ordering::Relaxed); // Replaces the open connections.
+        }
     }
 
     /// Runs one statement in its own transaction. In its text, `straum.` stands for the schema. The
@@ -440,21 +448,21 @@ impl Database {
 
     /// Connects to the first host that is a primary. `comment` starts the connection's statements.
     ///
-    /// A primary without the schema may be a server that has lost its disk. It is used only if no
-    /// host has ever had the schema, or all confirm that it was dropped.
+    /// A primary without the cluster may be a server that has lost its disk. It is used only if all
+    /// hosts confirm that they lack the cluster too.
     async fn connect(&self, comment: &str) -> Result<Session, PostgresError> {
         let count = self.config.hosts.len();
         let (first, mut errors) = (self.preferred_host.load(Ordering::Relaxed), Vec::new());
         let (mut empty_primary, mut are_all_empty) = (None, true);
         for host in (first..first + count).map(|host| host % count) {
             let connected = self.connect_to(host, comment).await;
-            are_all_empty &= connected.as_ref().is_ok_and(|(_, role)| !role.has_schema);
+            are_all_empty &= connected.as_ref().is_ok_and(|(_, role)| !role.has_cluster);
             match connected {
                 Ok((_, HostRole { is_primary: false, .. })) => {
                     errors.push((self.config.host_name(host), PostgresError::ReadOnly));
                 }
-                Ok((session, HostRole { has_schema: false, .. })) => {
-                    errors.push((self.config.host_name(host), PostgresError::NoSchema));
+                Ok((session, HostRole { has_cluster: false, .. })) => {
+                    errors.push((self.config.host_name(host), PostgresError::NoCluster));
                     empty_primary.get_or_insert(session);
                 }
                 Ok((session, _)) => {
@@ -466,9 +474,7 @@ impl Database {
                 Err(error) => errors.push((self.config.host_name(host), error)),
             }
         }
-        empty_primary
-            .filter(|_| are_all_empty || !self.has_seen_schema.load(Ordering::Relaxed))
-            .ok_or(PostgresError::NoHost(errors))
+        empty_primary.filter(|_| are_all_empty).ok_or(PostgresError::NoHost(errors))
     }
 
     /// Connects to every host once, and returns its name and its role.
@@ -516,12 +522,18 @@ impl Database {
         if !row.try_get::<_, bool>(1)? {
             return Err(PostgresError::FsyncOff);
         }
+        let mut has_cluster = row.try_get(4)?;
+        if has_cluster && let Some(id) = self.cluster_id.get() {
+            let statement = format!("SELECT FROM \"{schema}\".cluster WHERE id = $1");
+            let values = [(id as _, Type::TEXT)];
+            let rows = complete(&mut messages, client.query_typed(&statement, &values)).await?;
+            has_cluster = !rows.is_empty();
+        }
         let role = HostRole {
             is_primary: !row.try_get::<_, bool>(0)?,
             standby_names: row.try_get(2)?,
-            has_schema: row.try_get(4)?,
+            has_cluster,
         };
-        self.has_seen_schema.fetch_or(role.has_schema, Ordering::Relaxed);
         Ok((Session { client, messages, host, unconfirmed }, role))
     }
 }

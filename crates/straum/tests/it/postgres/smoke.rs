@@ -37,10 +37,16 @@ fn reinitialized_host_neither_splits_nor_halts_the_cluster() {
         let (mut server, empty) = (Server::primary().await, Server::primary().await);
         let first = Broker::start(&[&server.url()]).await;
         first.produce("before").await;
-        let second = Broker::start(&[&url(&[empty.port, server.port])]).await;
-        assert_eq!(empty.sql("SELECT to_regnamespace('straum')").await, "");
         server.crash();
+        let second = Broker::spawn(&[&url(&[empty.port, server.port])], &[]);
         second.wait_for_log("rebuild it as a standby").await;
+        server.start().await;
+        assert_eq!(second.consume_through("before").await, ["before"]);
+        assert_eq!(empty.sql("SELECT to_regnamespace('straum')").await, "");
+
+        drop(Broker::start(&[&empty.url()]).await); // Creates another cluster.
+        server.crash();
+        second.wait_for_log("PostgreSQL read failed").await;
         server.start().await;
         second.produce("after").await;
         assert_eq!(second.consume_through("after").await, ["before", "after"]);
