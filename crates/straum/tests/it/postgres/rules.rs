@@ -184,8 +184,8 @@ async fn cancel_behind_pooler() {
 async fn depose_primary(edits: Edits) {
     let (primary, standby) = Server::pair().await;
     let (to_old, to_new) = (Proxy::start(&primary, edits).await, Proxy::start(&standby, &[]).await);
-    to_new.route_to(None);
     let stale = Broker::start(&[&url(&[to_old.port, to_new.port])]).await;
+    to_new.route_to(None);
     stale.produce("before").await;
     stale.commit_offset(1).await;
 
