@@ -176,6 +176,8 @@ mod tests {
         assert!(Matcher::new(&format!("({}ab){{100}}", "a|".repeat(1_000))).is_err());
         let scattered: String = ('\u{100}'..'\u{500}').step_by(2).collect();
         assert!(Matcher::new(&format!("[{scattered}]")).is_err());
+        let alternatives = scattered.chars().map(String::from).collect::<Vec<_>>().join("|");
+        assert!(Matcher::new(&alternatives).is_err());
         let class: String = scattered.chars().take(60).collect();
         assert!(expanded_size(&re2::parse(&format!("[{class}]"), char::MAX).unwrap()) >= 60);
         let alternatives = scattered.chars().map(|it| format!(r"[a\x{{{:x}}}]|", u32::from(it)));
