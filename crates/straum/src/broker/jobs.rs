@@ -49,8 +49,8 @@ pub struct RequestScope {
     pub is_late: AtomicBool,
     /// The memory for everything that the request reads, builds or writes.
     pub memory: Reservation,
-    /// Whether the request or its response has so many elements that it would delay the other
-    /// connections of its thread.
+    /// Whether the request or its response is large enough to delay the other connections of its
+    /// thread.
     pub is_large: AtomicBool,
     /// The permissions that the request was found to lack.
     pub missing_permissions: MissingPermissions,
