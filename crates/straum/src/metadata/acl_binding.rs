@@ -12,7 +12,8 @@ use crate::metadata::clients::ClientIdentity;
 /// The wildcard for resource names, users and hosts.
 pub const WILDCARD: &str = "*";
 
-const WILDCARD_PRINCIPAL: &str = "User:*";
+/// The principal that matches all users.
+pub const WILDCARD_PRINCIPAL: &str = "User:*";
 
 /// The resource name of the cluster.
 pub const CLUSTER_RESOURCE_NAME: &str = "kafka-cluster";

@@ -12,7 +12,7 @@ use straum_engine::RegisterVersion;
 
 use crate::metadata::acl_binding::{
     AccessControlEntry, AclBinding, AclBindingFilter, CLUSTER_RESOURCE_NAME, Operation,
-    PatternType, Permission, ResourceType, WILDCARD,
+    PatternType, Permission, ResourceType, WILDCARD, WILDCARD_PRINCIPAL,
 };
 use crate::metadata::clients::{ANONYMOUS, ClientIdentity};
 use crate::metadata::registers::{ACL_PREFIX, to_json};
@@ -82,8 +82,11 @@ impl<'a> Resource<'a> {
     }
 }
 
+/// The entries of one resource pattern, ordered by principal. There is at least one.
+type Entries = RedBlackTreeSetSync<AccessControlEntry>;
+
 /// ACL entries by resource name or prefix.
-type EntriesByName = HashTrieMapSync<Box<str>, RedBlackTreeSetSync<AccessControlEntry>>;
+type EntriesByName = HashTrieMapSync<Box<str>, Entries>;
 
 /// The bindings of one resource type, indexed for authorization.
 #[derive(Clone, Debug, Default)]
@@ -128,18 +131,28 @@ impl AclIndex {
         self.prefix_lengths.range(..=name.len()).filter_map(|(length, _)| name.get(..*length))
     }
 
-    /// Returns the entries that apply to a resource.
-    fn matching_entries<'a>(
-        &'a self,
-        name: &'a str,
-    ) -> impl Iterator<Item = &'a AccessControlEntry> {
+    /// Returns the entries of each pattern that matches a resource.
+    fn matching_entries<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Entries> {
         let prefixed = self.candidate_prefixes(name).filter_map(|prefix| self.prefixed.get(prefix));
-        [name, WILDCARD]
-            .into_iter()
-            .filter_map(|name| self.literal.get(name))
-            .chain(prefixed)
-            .flatten()
+        [name, WILDCARD].into_iter().filter_map(|name| self.literal.get(name)).chain(prefixed)
     }
+}
+
+/// Returns the entries for a principal and for all users, without reading those for other users.
+fn entries_for_principal<'a>(
+    entries: &'a Entries,
+    principal: &'a str,
+) -> impl Iterator<Item = &'a AccessControlEntry> {
+    [principal, WILDCARD_PRINCIPAL].into_iter().flat_map(|principal| {
+        // An entry that sorts before this one has an empty host, which matches no client.
+        let first = AccessControlEntry {
+            principal: principal.into(),
+            host: String::new(),
+            operation: Operation::All,
+            permission: Permission::Deny,
+        };
+        entries.range(first..).take_while(move |entry| entry.principal == principal)
+    })
 }
 
 /// Returns the name of a binding's register. With one register per binding, concurrent changes
@@ -263,7 +276,7 @@ impl Acls {
         let index = self.by_type.get(&resource_type);
         let mut entries = index.into_iter().flat_map(|it| it.matching_entries(name)).peekable();
         let mut is_allowed = self.allows_if_no_acl_found && entries.peek().is_none();
-        for entry in entries {
+        for entry in entries.flat_map(|it| entries_for_principal(it, user.principal)) {
             match entry.permission_for(user, operation) {
                 Some(Permission::Deny) => return false,
                 Some(Permission::Allow) => is_allowed = true,
