@@ -23,6 +23,7 @@ use crate::broker::Broker;
 use crate::broker::handle::run_blocking;
 use crate::convert::lossless_cast;
 use crate::limits::memory::READ_THREAD_BYTES;
+use crate::metadata::topics::MAX_TOPIC_NAME_BYTES;
 use crate::protocol::batch;
 use crate::protocol::records::{Decompressor, RecordIter};
 
@@ -71,7 +72,9 @@ pub(crate) async fn handle(
     request: ListOffsetsRequest,
 ) -> Result<ListOffsetsResponse, CloseConnection> {
     let version = call.context.version;
-    let partitions = request.topics.iter().flat_map(|topic| {
+    // A longer name belongs to no topic, and would be hashed once for each of its partitions.
+    let topics = request.topics.iter().filter(|topic| topic.name.len() <= MAX_TOPIC_NAME_BYTES);
+    let partitions = topics.flat_map(|topic| {
         topic.partitions.iter().map(|partition| (&topic.name, partition.partition_index))
     });
     let duplicates = find_duplicates(partitions).into_iter();
