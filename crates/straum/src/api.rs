@@ -300,11 +300,10 @@ pub async fn dispatch(
         Some(key) if !session.expects_raw_token() => i16::from_be_bytes(*key),
         _ => ApiKey::SaslAuthenticate as i16,
     };
-    let (client, clock) = (Arc::clone(&session.client), Arc::clone(&session.clock));
     let scope = Arc::new(RequestScope {
         api_key,
-        client,
-        clock,
+        client: Arc::clone(&session.client),
+        connection: session.connection,
         waiting_since: session.busy_since,
         memory,
         is_large: false.into(),

@@ -16,7 +16,7 @@ use crate::api::share_fetch::sessions::ShareConnection;
 use crate::audit;
 use crate::auth::sasl::{AuthenticatedUser, Mechanism, SaslOutcome, SaslSession};
 use crate::auth::unauthenticated::UnauthenticatedSlot;
-use crate::broker::jobs::ConnectionClock;
+use crate::broker::jobs::ConnectionId;
 use crate::cluster::handshake::{ChannelBinding, PeerSession};
 use crate::cluster::peer_connections::PEER_API_KEY;
 use crate::limits::connections::ConnectionLease;
@@ -51,8 +51,8 @@ pub struct Session {
     pub client: Arc<Client>,
     /// The producer history of the connection.
     pub producer_history: Arc<ProducerHistory>,
-    /// The time that the broker's thread has given to the connection.
-    pub clock: Arc<ConnectionClock>,
+    /// The connection's id.
+    pub connection: ConnectionId,
     /// When the connection last had no more to read, and then received a request. The requests since
     /// then may all have been waiting for that long.
     pub busy_since: Instant,
@@ -77,7 +77,7 @@ impl Session {
         Self {
             client: Arc::new(client),
             producer_history: Arc::default(),
-            clock: Arc::default(),
+            connection: ConnectionId::generate(),
             busy_since: Instant::now(),
             peer: None,
             sasl: None,

@@ -1,12 +1,10 @@
-//! The queue of the broker's thread. It shares that thread fairly among connections, and reports
-//! jobs that hold it for too long.
-//!
-//! The order is that of start-time fair queuing (Goyal, Vin and Cheng, 1996): the jobs of one
-//! connection stay in order, and the connection that has had the least time goes first.
+//! The queue of the broker's thread. It shares that thread fairly among users, and a user's share
+//! among its connections. It also reports jobs that hold the thread for too long.
 
-use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, VecDeque};
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, VecDeque};
 use std::fmt::{self, Display};
+use std::hash::Hash;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -41,8 +39,8 @@ pub struct RequestScope {
     pub api_key: i16,
     /// The sender.
     pub client: Arc<Client>,
-    /// The time that the broker's thread has given to the connection.
-    pub clock: Arc<ConnectionClock>,
+    /// The connection on which it arrived.
+    pub connection: ConnectionId,
     /// The earliest time at which the request can have arrived, unless the process was paused.
     pub waiting_since: Instant,
     /// Whether the request was rejected because its client may have given up on it.
@@ -69,10 +67,17 @@ impl RequestScope {
     }
 }
 
-/// The virtual time, in nanoseconds, at which a connection's last job finished. Only the broker's
-/// thread uses it.
-#[derive(Debug, Default)]
-pub struct ConnectionClock(AtomicU64);
+/// Identifies a connection within this process. The jobs of one connection run in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ConnectionId(u64);
+
+impl ConnectionId {
+    /// Returns an unused id.
+    pub fn generate() -> Self {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        Self(NEXT.fetch_add(1, Ordering::Relaxed))
+    }
+}
 
 /// Work for the broker's thread.
 pub(super) struct Job {
@@ -88,43 +93,115 @@ impl Job {
         let source = std::any::type_name::<F>();
         Self { work: Box::new(work), request: RequestScope::current(), source }
     }
+
+    /// Runs the job. Returns its duration, and the delay that [`JobQueue::run_next`] reports.
+    fn run(self, broker: &mut Broker, timer: &mut JobTimer) -> (Duration, Duration) {
+        let delays_others = self.request.is_none() && !broker.completions.is_empty();
+        let (cpu_before, started_at) = (delays_others.then(thread_cpu_time), timer.start());
+        (self.work)(broker);
+        let elapsed = started_at.elapsed();
+        let Some(request) = self.request else {
+            timer.stop(started_at, queuing_function(self.source));
+            let delay = cpu_before.map(|it| thread_cpu_time().saturating_sub(it));
+            return (elapsed, delay.unwrap_or_default());
+        };
+        if let Some(cpu_ms) = timer.record(elapsed) {
+            let (principal, host) = (&*request.client.principal, &request.client.host[1..]);
+            let request = api_name(request.api_key);
+            tracing::warn!(%request, principal, host, cpu_ms, "job held the broker's thread");
+        }
+        (elapsed, elapsed)
+    }
 }
 
-/// Identifies a request's connection for as long as the request exists.
-fn connection_id(request: &RequestScope) -> usize {
-    Arc::as_ptr(&request.clock).addr()
+/// Start-time fair queuing (Goyal, Vin and Cheng, 1996): of several flows, each with a queue `Q`,
+/// the one that has had the least time goes first. Times are virtual, in nanoseconds.
+struct FairQueue<K, Q> {
+    /// The number of jobs and the queue of each flow. An empty flow stays until its next turn, so
+    /// that it cannot skip the wait by sending one job at a time.
+    flows: HashMap<K, (usize, Q)>,
+    /// The start time of each flow's next job, with a ticket that breaks ties.
+    turns: BinaryHeap<Reverse<(u64, u64, K)>>,
+    /// The number of flows that have jobs.
+    busy_flows: u64,
+    last_ticket: u64,
+    now: u64,
 }
 
-/// The jobs that wait for the broker's thread. Times are virtual, in nanoseconds.
+impl<K: Ord, Q> Default for FairQueue<K, Q> {
+    fn default() -> Self {
+        let (flows, turns) = Default::default();
+        Self { flows, turns, busy_flows: 0, last_ticket: 0, now: 0 }
+    }
+}
+
+impl<K: Copy + Ord + Hash, Q: Default> FairQueue<K, Q> {
+    /// Returns a flow's queue, to which the caller must add one job.
+    fn enqueue(&mut self, flow: K) -> &mut Q {
+        let (jobs, queue) = self.flows.entry(flow).or_insert_with(|| {
+            self.last_ticket += 1;
+            self.turns.push(Reverse((self.now, self.last_ticket, flow)));
+            Default::default()
+        });
+        self.busy_flows += u64::from(*jobs == 0);
+        *jobs += 1;
+        queue
+    }
+
+    /// Passes the queue whose turn it is to `run`, which must run one of its jobs and return that
+    /// job's duration. Returns the same, or `None` if there is no job.
+    fn serve<T>(
+        &mut self,
+        run: impl FnOnce(&mut Q) -> Option<(Duration, T)>,
+    ) -> Option<(Duration, T)> {
+        let (starts_at, flow, (jobs, queue)) = loop {
+            let Reverse((starts_at, _, flow)) = self.turns.pop()?;
+            match self.flows.get_mut(&flow)? {
+                (0, _) => _ = self.flows.remove(&flow),
+                found => break (starts_at, flow, found),
+            }
+        };
+        let (elapsed, result) = run(queue)?;
+        let elapsed_ns = u64::try_from(elapsed.as_nanos()).unwrap_or(0);
+        // Time must pass even if every job comes from a new flow, which starts at `now`.
+        self.now = starts_at.max(self.now + elapsed_ns / (self.busy_flows + 1));
+        *jobs -= 1;
+        self.busy_flows -= u64::from(*jobs == 0);
+        self.last_ticket += 1;
+        self.turns.push(Reverse((starts_at + elapsed_ns, self.last_ticket, flow)));
+        if self.busy_flows == 0 {
+            // Time that nobody else wanted is not held against anyone.
+            self.flows.clear();
+            self.turns.clear();
+        }
+        Some((elapsed, result))
+    }
+}
+
+/// The party that a job's time is charged to.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum Owner {
+    /// The user with this [hash](Client::user_hash).
+    User(u64),
+    /// A background job, with a number of its own, so that it never pays for an earlier one.
+    Background(u64),
+}
+
+/// The jobs that wait for the broker's thread.
 pub(super) struct JobQueue {
     /// The jobs that are not queued yet. An idle event loop waits for this channel.
     pub(super) arrivals: Receiver<Job>,
-    /// The first job of each connection, and all background jobs, by start time and ticket.
-    ready: BTreeMap<(u64, u64), Job>,
-    /// The further jobs of each connection that has a ready one, with their tickets.
-    backlogs: HashMap<usize, VecDeque<(u64, Job)>>,
+    ranked: FairQueue<Owner, FairQueue<Option<ConnectionId>, VecDeque<Job>>>,
     /// The only job, which needs no rank.
     sole: Option<Job>,
     queued: usize,
-    last_ticket: u64,
-    now: u64,
-    latest_finish: u64,
     pub(super) timer: JobTimer,
 }
 
 impl JobQueue {
     pub(super) fn new(arrivals: Receiver<Job>, metrics: Metrics) -> Self {
-        Self {
-            arrivals,
-            ready: BTreeMap::new(),
-            backlogs: HashMap::default(),
-            sole: None,
-            queued: 0,
-            last_ticket: 0,
-            now: 0,
-            latest_finish: 0,
-            timer: JobTimer { metrics, sample: None },
-        }
+        let timer = JobTimer { metrics, sample: None };
+        Self { arrivals, ranked: FairQueue::default(), sole: None, queued: 0, timer }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -142,67 +219,30 @@ impl JobQueue {
     pub(super) fn push(&mut self, job: Job) {
         self.queued += 1;
         if self.queued == 1 {
-            // Time that nobody else wanted is not held against anyone.
-            self.now = self.now.max(self.latest_finish);
             self.sole = Some(job);
             return;
         }
         for job in [self.sole.take(), Some(job)].into_iter().flatten() {
-            self.rank(job);
+            let (owner, connection) = match &job.request {
+                Some(it) => (Owner::User(it.client.user_hash()), Some(it.connection)),
+                None => (Owner::Background(self.ranked.last_ticket), None),
+            };
+            self.ranked.enqueue(owner).enqueue(connection).push_back(job);
         }
-    }
-
-    fn rank(&mut self, job: Job) {
-        self.last_ticket += 1;
-        let mut starts_at = self.now;
-        if let Some(request) = &job.request {
-            starts_at = starts_at.max(request.clock.0.load(Ordering::Relaxed));
-            match self.backlogs.entry(connection_id(request)) {
-                Entry::Occupied(backlog) => {
-                    return backlog.into_mut().push_back((self.last_ticket, job));
-                }
-                Entry::Vacant(backlog) => _ = backlog.insert(VecDeque::new()),
-            }
-        }
-        self.ready.insert((starts_at, self.last_ticket), job);
     }
 
     /// Runs the job whose turn it is, if there is any. Returns its duration if it belongs to a
     /// request. Otherwise returns the CPU time by which it has delayed earlier completions.
     pub(super) fn run_next(&mut self, broker: &mut Broker) -> Duration {
-        let next = self.sole.take().map(|job| ((self.now, 0), job));
-        let Some(((starts_at, _), job)) = next.or_else(|| self.ready.pop_first()) else {
-            return Duration::ZERO;
+        let mut run = |job: Job| {
+            self.queued -= 1;
+            job.run(broker, &mut self.timer)
         };
-        self.queued -= 1;
-        let delays_others = job.request.is_none() && !broker.completions.is_empty();
-        let (cpu_before, started_at) = (delays_others.then(thread_cpu_time), self.timer.start());
-        (job.work)(broker);
-        let elapsed = started_at.elapsed();
-        let elapsed_ns = u64::try_from(elapsed.as_nanos()).unwrap_or(0);
-        // Time must pass even if every job comes from a new connection, which starts at `now`.
-        self.now = starts_at.max(self.now + elapsed_ns / (self.ready.len() as u64 + 2));
-        let Some(request) = job.request else {
-            self.timer.stop(started_at, queuing_function(job.source));
-            return cpu_before.map_or(Duration::ZERO, |it| thread_cpu_time().saturating_sub(it));
+        let times = match self.sole.take() {
+            Some(job) => Some(run(job)),
+            None => self.ranked.serve(|user| user.serve(|jobs| jobs.pop_front().map(run))),
         };
-        if let Some(cpu_ms) = self.timer.record(elapsed) {
-            let (principal, host) = (&*request.client.principal, &request.client.host[1..]);
-            let request = api_name(request.api_key);
-            tracing::warn!(%request, principal, host, cpu_ms, "job held the broker's thread");
-        }
-        let finished_at = starts_at + elapsed_ns;
-        request.clock.0.store(finished_at, Ordering::Relaxed);
-        self.latest_finish = self.latest_finish.max(finished_at);
-        if !self.backlogs.is_empty()
-            && let Entry::Occupied(mut backlog) = self.backlogs.entry(connection_id(&request))
-        {
-            match backlog.get_mut().pop_front() {
-                Some((ticket, next)) => _ = self.ready.insert((finished_at, ticket), next),
-                None => _ = backlog.remove(),
-            }
-        }
-        elapsed
+        times.map_or(Duration::ZERO, |(_, delay)| delay)
     }
 }
 
@@ -260,13 +300,12 @@ mod tests {
 
     use super::*;
     use crate::limits::memory::MemoryBudget;
-    use crate::metadata::clients::ANONYMOUS;
     use crate::metadata::nodes::Node;
     use crate::metadata::security_protocol::SecurityProtocol;
 
-    fn connection() -> Arc<RequestScope> {
+    fn connection(user: &'static str) -> Arc<RequestScope> {
         let client = Arc::new(Client {
-            principal: ANONYMOUS,
+            principal: user.into(),
             host: "/::1".into(),
             is_confidential: true,
             listener: 0,
@@ -280,7 +319,7 @@ mod tests {
             missing_permissions: MissingPermissions::default(),
             api_key: 0,
             client,
-            clock: Arc::default(),
+            connection: ConnectionId::generate(),
             waiting_since: Instant::now(),
             memory,
             is_large: false.into(),
@@ -288,47 +327,77 @@ mod tests {
         })
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn connection_with_cheap_jobs_overtakes_one_with_expensive_jobs() {
-        let mut queue = JobQueue::new(crossbeam_channel::never(), Metrics::default());
-        let (ran, order) = mpsc::channel();
-        for (names, cost_ms) in [("ABC", 5), ("wxyz", 2)] {
-            let request = connection();
+    /// A queue of jobs that record their names.
+    struct Fixture {
+        queue: JobQueue,
+        broker: Broker,
+        names: (mpsc::Sender<char>, mpsc::Receiver<char>),
+    }
+
+    impl Fixture {
+        fn new() -> Self {
+            let queue = JobQueue::new(crossbeam_channel::never(), Metrics::default());
+            Self { queue, broker: Broker::in_memory(Now::default()), names: mpsc::channel() }
+        }
+
+        fn push(&mut self, request: &Arc<RequestScope>, names: &str, cost_ms: u64) {
             for name in names.chars() {
-                let ran = ran.clone();
+                let ran = self.names.0.clone();
                 let work = move |_: &mut Broker| {
                     tokio::time::advance(Duration::from_millis(cost_ms)).now_or_never();
                     ran.send(name).unwrap();
                 };
-                queue.push(CURRENT_REQUEST.sync_scope(Arc::clone(&request), || Job::new(work)));
+                self.queue.push(CURRENT_REQUEST.sync_scope(Arc::clone(request), || Job::new(work)));
             }
         }
-        let mut broker = Broker::in_memory(Now::default());
-        while queue.poll() {
-            queue.run_next(&mut broker);
+
+        fn run(&mut self, jobs: usize) -> String {
+            for _ in 0..jobs {
+                self.queue.run_next(&mut self.broker);
+            }
+            self.names.1.try_iter().collect()
         }
-        assert_eq!(order.try_iter().collect::<String>(), "AwxyBzC");
-        assert!(queue.backlogs.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn connection_with_cheap_jobs_overtakes_one_with_expensive_jobs() {
+        for second_user in ["alice", "bob"] {
+            let mut jobs = Fixture::new();
+            jobs.push(&connection("alice"), "ABC", 5);
+            jobs.push(&connection(second_user), "wxyz", 2);
+            assert_eq!(jobs.run(7), "AwxyBzC");
+            assert!(jobs.queue.ranked.flows.is_empty());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn more_connections_do_not_give_a_user_more_time() {
+        let mut jobs = Fixture::new();
+        for _ in 0..100 {
+            jobs.push(&connection("alice"), "A", 5);
+        }
+        jobs.push(&connection("bob"), "wxyz", 2);
+        assert_eq!(jobs.run(7), "AwxyAzA");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn user_that_reconnects_still_pays_for_its_last_job() {
+        let mut jobs = Fixture::new();
+        jobs.push(&connection("alice"), "A", 7);
+        jobs.push(&connection("bob"), "vwxyz", 2);
+        assert_eq!(jobs.run(2), "Av");
+        jobs.push(&connection("alice"), "B", 7);
+        assert_eq!(jobs.run(5), "wxyBz");
     }
 
     #[tokio::test(start_paused = true)]
     async fn stream_of_new_connections_does_not_starve_an_old_one() {
-        let mut queue = JobQueue::new(crossbeam_channel::never(), Metrics::default());
-        let (ran, old_jobs) = mpsc::channel();
-        let job = |request, ran: Option<mpsc::Sender<()>>| {
-            let work = move |_: &mut Broker| {
-                tokio::time::advance(Duration::from_millis(1)).now_or_never();
-                ran.inspect(|ran| ran.send(()).unwrap());
-            };
-            CURRENT_REQUEST.sync_scope(request, || Job::new(work))
-        };
-        let (old, mut broker) = (connection(), Broker::in_memory(Now::default()));
-        queue.push(job(Arc::clone(&old), Some(ran.clone())));
-        queue.push(job(old, Some(ran)));
+        let (mut jobs, mut order) = (Fixture::new(), String::new());
+        jobs.push(&connection("alice"), "AB", 1);
         for _ in 0..20 {
-            queue.push(job(connection(), None));
-            queue.run_next(&mut broker);
+            jobs.push(&connection("alice"), ".", 1);
+            order += &jobs.run(1);
         }
-        assert_eq!(old_jobs.try_iter().count(), 2);
+        assert_eq!(order.replace('.', ""), "AB");
     }
 }

@@ -16,6 +16,8 @@ pub const ANONYMOUS: StrBytes = StrBytes::from_static_str("User:ANONYMOUS");
 /// whatever listeners it has, and their fetches do not count as a topic's traffic.
 pub const CONSOLE_LISTENER: usize = usize::MAX;
 
+static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::default);
+
 /// The principal and host that ACLs are matched against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClientIdentity<'a> {
@@ -48,12 +50,15 @@ impl Client {
         format!("{}{}", &*self.principal, &*self.host)
     }
 
-    /// Returns the [`sender`](straum_engine::WriteBatch::sender) of this client's writes: hashes of
-    /// its principal (or its host, if it is anonymous), without and with the client id.
+    /// Returns a hash of the client's principal, or of its host if it is anonymous.
+    pub fn user_hash(&self) -> u64 {
+        HASHER.hash_one(if self.principal == ANONYMOUS { &self.host } else { &self.principal })
+    }
+
+    /// Returns the [`sender`](straum_engine::WriteBatch::sender) of this client's writes: its
+    /// [`user_hash`](Self::user_hash), without and with the client id.
     pub fn sender(&self, client_id: &str) -> [u64; 2] {
-        static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::default);
-        let user = if self.principal == ANONYMOUS { &self.host } else { &self.principal };
-        let user = HASHER.hash_one(user);
+        let user = self.user_hash();
         [user, HASHER.hash_one((user, client_id))]
     }
 
