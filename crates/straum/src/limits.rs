@@ -8,7 +8,7 @@ pub mod shares;
 
 use std::sync::Arc;
 
-use crate::limits::backlog::ProduceBacklog;
+use crate::limits::backlog::ProduceBacklogs;
 use crate::limits::connections::Connections;
 use crate::limits::memory::MemoryBudget;
 use crate::limits::rate_meters::RateMeters;
@@ -19,7 +19,7 @@ pub struct Limits {
     /// The memory for connections, requests and responses.
     pub memory: Arc<MemoryBudget>,
     /// The `Produce` requests that are waiting for the broker's thread.
-    pub backlog: Arc<ProduceBacklog>,
+    pub backlogs: ProduceBacklogs,
     /// The usage of client quotas.
     pub rate_meters: RateMeters,
     /// The open connections.
@@ -31,7 +31,7 @@ impl Limits {
     pub fn new(memory_bytes: usize, pinned: memory::PinnedMemory, max_connections: u32) -> Self {
         Self {
             memory: MemoryBudget::new(memory_bytes, pinned),
-            backlog: Arc::default(),
+            backlogs: ProduceBacklogs::default(),
             rate_meters: RateMeters::default(),
             connections: Connections::new(max_connections),
         }

@@ -203,7 +203,7 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
         }
     };
     redirect_idempotent_batches(call, &authorizer, &mut topics);
-    let sender = call.context.client.sender(&call.context.client_id);
+    let sender @ [user, _] = call.context.client.sender(&call.context.client_id);
     let propose = |mut topics: Vec<TopicAppends>, is_diskless, backlog: Option<_>| {
         let transactional_id = transactional_id.clone().map(|id| (id, call.context.clone()));
         call.server.broker.propose_with(move |broker| {
@@ -235,7 +235,7 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
             });
         (None, writes.map(|(topics, is_diskless)| propose(topics, is_diskless, None)).collect())
     } else {
-        let backlog = call.server.limits.backlog.track_request(call.body.len());
+        let backlog = call.server.limits.backlogs.for_user(user).track_request(call.body.len());
         let proposed = propose(topics, false, Some(backlog));
         (
             Some(proposed),

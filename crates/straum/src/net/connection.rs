@@ -424,7 +424,8 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
                 {
                     return Ok(None); // The writer has stopped.
                 }
-                server.limits.backlog.wait_for_capacity(length).await;
+                let user = session.client.user_hash();
+                server.limits.backlogs.for_user(user).wait_for_capacity(length).await;
             }
             timeout(REQUEST_TIMEOUT, self.reserve_frame(length))
                 .await
