@@ -276,6 +276,9 @@ impl BrokerHandle {
 
     /// Performs a linearizable read. `read` sees every write that any broker acknowledged before
     /// this call. The future resolves when everything that it saw is durable and published.
+    ///
+    /// In a cluster, `read` runs outside the fair queue, so requests use
+    /// [`read_barrier`](Self::read_barrier) and [`read_applied`](Self::read_applied) instead.
     pub fn read<T, F>(&self, read: F) -> impl Future<Output = Result<T, BrokerError>> + use<T, F>
     where
         T: Send + 'static,

@@ -44,7 +44,8 @@ pub(in crate::api) async fn initialize(
     let write_bytes = (count * (group.len() + SEEK_BYTES)).min(MAX_WRITE_BATCH_BYTES);
     memory.grow((count * PARTITION_BYTES + 3 * write_bytes).min(memory.max_growth_bytes())).await?;
     let (id, logs) = (group.clone(), Arc::clone(&topic.logs));
-    let plan = call.server.broker.read(move |broker: &Broker| {
+    call.read_barrier().await?;
+    let plan = call.server.broker.read_applied(move |broker: &Broker| {
         let engine = broker.engine();
         share_group_register(engine, &id)?;
         let missing =
