@@ -14,6 +14,10 @@ pub(crate) async fn handle(
     call: ApiCall,
     request: InitProducerIdRequest,
 ) -> Result<InitProducerIdResponse, CloseConnection> {
+    let bindings = call.server.broker.image().acls().binding_count();
+    if request.transactional_id.is_none() && call.expect_elements(bindings) {
+        tokio::task::yield_now().await; // Authorization may read all of them.
+    }
     let image = call.fresh_image().await?;
     let initialized = match request.transactional_id.clone() {
         None => call.context.authorizer(&image).authorize_cluster_or_any_topic_write().map(|()| {

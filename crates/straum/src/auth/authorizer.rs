@@ -9,7 +9,7 @@ use crate::metadata::acl_binding::Operation;
 use crate::metadata::acls::Resource;
 use crate::metadata::clients::Client;
 use crate::metadata::image::MetadataImage;
-use crate::metadata::topics::{Topic, is_valid_name};
+use crate::metadata::topics::{MAX_TOPIC_NAME_BYTES, Topic, is_valid_name};
 
 /// The ACL operation that an API requires on each resource type. An API that declares none for a
 /// type cannot use resources of that type.
@@ -209,6 +209,8 @@ impl<'a> Authorizer<'a> {
     /// # Errors
     /// `TOPIC_AUTHORIZATION_FAILED`.
     pub fn authorize_topic(&self, name: &str) -> Result<(), ResponseError> {
+        // This runs for each partition, and a truncated overlong name still belongs to no topic.
+        let name = &name[..name.ceil_char_boundary(MAX_TOPIC_NAME_BYTES + 1)];
         self.authorize(self.permissions.topic, Resource::Topic(name))
     }
 

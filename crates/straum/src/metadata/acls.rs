@@ -219,7 +219,8 @@ impl Acls {
         Ok(())
     }
 
-    pub(super) fn binding_count(&self) -> usize {
+    /// Returns the number of bindings.
+    pub fn binding_count(&self) -> usize {
         self.bindings.size()
     }
 
@@ -286,7 +287,8 @@ impl Acls {
         is_allowed
     }
 
-    /// Returns whether an operation is authorized on at least one possible topic (KIP-679).
+    /// Returns whether an operation is authorized on at least one possible topic (KIP-679). May
+    /// read all bindings.
     pub fn is_authorized_on_any_topic(
         &self,
         user: ClientIdentity<'_>,

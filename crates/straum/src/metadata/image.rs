@@ -293,6 +293,9 @@ impl MetadataImage {
 
     /// Returns the topic with this name.
     pub fn topic(&self, name: &str) -> Option<&Topic> {
+        if name.len() > topics::MAX_TOPIC_NAME_BYTES {
+            return None; // A request could have it hashed once for each of its partitions.
+        }
         self.topics_by_name.get(name).map(|topic| &**topic)
     }
 
