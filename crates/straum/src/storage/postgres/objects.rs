@@ -22,6 +22,7 @@ use tokio_postgres::types::Type;
 
 use super::connection::{Database, Lane, PostgresError, Values};
 use super::to_bigint;
+use crate::convert::lossless_cast;
 
 /// The maximum size of a row, in bytes. Appends wait while its WAL is written. [`READ`] repeats it.
 const ROW_BYTES: usize = 1 << 20;
@@ -152,11 +153,16 @@ impl PostgresObjects {
         rows.sort_by_key(|row| row.try_get::<_, i64>(3).ok());
         let mut bytes = BytesMut::new();
         for row in &rows {
+            // A lost row reads as zeros, so that a repair finds the later ones at their offsets.
+            let offset: Option<i64> = row.try_get(3).map_err(PostgresError::from)?;
+            bytes.resize(usize::try_from(offset.unwrap_or(0) - start).unwrap_or(0), 0);
             let part: Option<_> = row.try_get(4).map_err(PostgresError::from)?;
             bytes.extend_from_slice(part.unwrap_or_default());
         }
         let meta = rows.first().map(to_meta).transpose()?.flatten();
-        Ok((meta.ok_or_else(|| not_found(path))?, bytes.freeze()))
+        let meta = meta.ok_or_else(|| not_found(path))?;
+        bytes.resize(lossless_cast(range.end.min(meta.size).saturating_sub(range.start)), 0);
+        Ok((meta, bytes.freeze()))
     }
 
     fn start_upload(&self, path: &Path) -> Upload {
@@ -202,7 +208,7 @@ impl ObjectStore for PostgresObjects {
             self.read(path, range.start..first_end).await?
         };
         let (objects, path, end) = (self.clone(), path.clone(), range.end.min(meta.size));
-        let starts = (first_end..end).step_by(crate::convert::lossless_cast(READ_BYTES));
+        let starts = (first_end..end).step_by(lossless_cast(READ_BYTES));
         let rest = stream::iter(starts).then(move |start| {
             let (objects, path) = (objects.clone(), path.clone());
             async move { Ok(objects.read(&path, start..end.min(start + READ_BYTES)).await?.1) }

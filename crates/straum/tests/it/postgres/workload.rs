@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::time::sleep;
 
-use super::broker::{Broker, GROUP, assert_succeeds, bucket_url, record};
+use super::broker::{Broker, GROUP, assert_succeeds, bucket_url, record, run_command};
 use super::server::Server;
 use super::{DEADLINE, poll, run, wait_for, within};
 use crate::common::{
@@ -170,5 +170,29 @@ fn deleted_records_and_abandoned_uploads_leave_the_database() {
         within(3 * DEADLINE, "a garbage collection, which runs once a minute", collected).await;
         assert_succeeds(&["storage", "verify", &server.url()]);
         Broker::start(&[&server.url()]).await.consume_through("retained").await;
+    });
+}
+
+#[test]
+fn lost_row_of_a_segment_costs_as_many_records_as_a_corrupt_one() {
+    run(async {
+        let server = Server::primary().await;
+        let broker = Broker::start(&[&server.url()]).await;
+        broker.fill(20).await;
+        server.trim_beyond(5).await;
+        drop(broker);
+        let verify_after = async |change: &str| {
+            let row =
+                "(SELECT min(byte_offset) FROM straum.object_parts WHERE byte_offset >= 4194304)";
+            server.sql(&format!("{change} WHERE byte_offset = {row}")).await;
+            let (code, output) = run_command(&["storage", "verify", &server.url()]);
+            let losses = output.lines().filter(|line| line.contains("offsets"));
+            (code, losses.map(str::to_owned).collect::<Vec<_>>())
+        };
+        let zero =
+            "UPDATE straum.object_parts SET bytes = decode(repeat('00', length(bytes)), 'hex')";
+        let corrupt = verify_after(zero).await;
+        assert!(corrupt.0 == 3 && !corrupt.1.is_empty(), "{corrupt:?}");
+        assert_eq!(verify_after("DELETE FROM straum.object_parts").await, corrupt);
     });
 }
