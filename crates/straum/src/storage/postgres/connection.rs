@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::select_all;
+use futures_util::future::{join_all, select_all};
 use futures_util::stream::{self, BoxStream};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -50,6 +50,9 @@ const ADMIT_CONNECTION: &str = "
         SELECT FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace
         WHERE nspname = $3 AND relname = 'cluster'
     )";
+
+const CORRUPTION_HINT: &str = "; the database is corrupt: fail over to a standby, or see \
+    \"Unreadable storage\" in the documentation";
 
 /// The parameters of a statement.
 pub(super) type Values<'a> = [(&'a (dyn ToSql + Sync), Type)];
@@ -103,6 +106,12 @@ pub enum PostgresError {
          new cluster is created only while all hosts are reachable)"
     )]
     NoCluster,
+    /// This host has a different cluster than another one.
+    #[error(
+        "the hosts in the URL have different clusters, one of them on {0}; find out which has your \
+         data, and rebuild the other as its standby"
+    )]
+    TwoClusters(String),
     /// The server does not flush its writes.
     #[error("the server runs with fsync = off, which loses acknowledged records; set fsync = on")]
     FsyncOff,
@@ -124,6 +133,9 @@ pub enum PostgresError {
     /// The server sent this warning, so the commit may not be replicated.
     #[error("the commit is unconfirmed: {0}")]
     Warning(String),
+    /// The server sent this warning about a corrupt page.
+    #[error("{0}{CORRUPTION_HINT}")]
+    CorruptPage(String),
     /// The `cluster` table is empty.
     #[error("the cluster's row is missing from the schema")]
     NoRow,
@@ -157,6 +169,7 @@ fn hint(error: &tokio_postgres::Error) -> &'static str {
         }
         "42501" => "; give the role the CREATE privilege on the database, or a schema that it owns",
         "3D000" => DATABASE,
+        "XX001" | "XX002" => CORRUPTION_HINT,
         _ if code.starts_with("28") => CREDENTIALS,
         _ if code.starts_with("42") => {
             "; if the schema is used for something else, add ?schema=NAME"
@@ -187,9 +200,16 @@ impl PostgresError {
         }
     }
 
-    /// Returns whether a commit's wait for the standby may have timed out or been canceled.
-    fn is_unconfirmed(&self) -> bool {
-        matches!(self, Self::Timeout(_) | Self::Warning(_))
+    /// Returns whether the server may have been replaced: a commit's wait for the standby may have
+    /// timed out or been canceled, or the server is out of resources (SQLSTATE classes 53 and 54),
+    /// has an I/O error (58) or is corrupt (XX).
+    fn suggests_failover(&self) -> bool {
+        match self {
+            Self::Client(error) => error.code().is_some_and(|state| {
+                ["53", "54", "58", "XX"].iter().any(|class| state.code().starts_with(class))
+            }),
+            _ => matches!(self, Self::Timeout(_) | Self::Warning(_) | Self::CorruptPage(_)),
+        }
     }
 
     pub(super) fn has_code(&self, code: &SqlState) -> bool {
@@ -246,7 +266,12 @@ async fn complete<T>(
                 Poll::Ready(Some(Ok(AsyncMessage::Notice(notice))))
                     if notice.parsed_severity() == Some(Severity::Warning) =>
                 {
-                    return Poll::Ready(Err(PostgresError::Warning(notice.message().into())));
+                    let message = notice.message().into();
+                    return Poll::Ready(Err(if *notice.code() == SqlState::DATA_CORRUPTED {
+                        PostgresError::CorruptPage(message)
+                    } else {
+                        PostgresError::Warning(message)
+                    }));
                 }
                 Poll::Ready(Some(Ok(_))) => {}
                 Poll::Ready(Some(Err(error))) => return Poll::Ready(Err(error.into())),
@@ -267,6 +292,7 @@ pub struct HostRole {
     /// Its setting `synchronous_standby_names`.
     pub standby_names: String,
     has_cluster: bool,
+    has_other_cluster: bool,
 }
 
 /// A client for one schema, on whichever host is the primary.
@@ -313,11 +339,18 @@ impl Database {
         self.config.schema()
     }
 
-    /// Makes all later statements avoid hosts that have another cluster.
-    pub(super) fn pin_cluster(&self, id: &str) {
+    /// Makes all later statements avoid hosts that have another cluster. Fails if a reachable one
+    /// already has: nothing tells which of the two is meant.
+    pub(super) async fn pin_cluster(&self, id: &str) -> Result<(), PostgresError> {
         if self.config.hosts.len() > 1 && self.cluster_id.set(id.into()).is_ok() {
             self.unconfirmed.fetch_add(1, Ordering::Relaxed); // Replaces the open connections.
+            for (host, role) in self.probe_hosts().await {
+                if role.is_ok_and(|role| role.has_other_cluster) {
+                    return Err(PostgresError::TwoClusters(host));
+                }
+            }
         }
+        Ok(())
     }
 
     /// Runs one statement in its own transaction. In its text, `straum.` stands for the schema. The
@@ -341,8 +374,8 @@ impl Database {
         self.run(lane, statement, Some(values)).await
     }
 
-    /// Runs an idempotent statement like [`query`](Self::query). If it is unconfirmed, as on a
-    /// deposed primary, it tries the other hosts.
+    /// Runs an idempotent statement like [`query`](Self::query). If it fails as on a deposed
+    /// primary, it tries the other hosts.
     pub(super) async fn query_any_host(
         &self,
         lane: Lane,
@@ -351,7 +384,7 @@ impl Database {
     ) -> Result<Vec<Row>, PostgresError> {
         for _ in 1..self.config.hosts.len() {
             match self.query(lane, statement, values).await {
-                Err(error) if error.is_unconfirmed() => {}
+                Err(error) if error.suggests_failover() => {}
                 result => return result,
             }
         }
@@ -414,7 +447,7 @@ impl Database {
             };
             let result = timeout(limit, complete(messages, request)).await;
             let result = result.unwrap_or(Err(PostgresError::Timeout(limit)));
-            if result.as_ref().is_err_and(PostgresError::is_unconfirmed) {
+            if result.as_ref().is_err_and(PostgresError::suggests_failover) {
                 // A deposed primary accepts connections, but never confirms a commit.
                 self.preferred_host.store(session.host + 1, Ordering::Relaxed);
                 self.unconfirmed.fetch_add(1, Ordering::Relaxed);
@@ -479,12 +512,11 @@ impl Database {
 
     /// Connects to every host once, and returns its name and its role.
     pub async fn probe_hosts(&self) -> Vec<(String, Result<HostRole, PostgresError>)> {
-        let mut hosts = Vec::new();
-        for host in 0..self.config.hosts.len() {
+        let probe = |host| async move {
             let connected = self.connect_to(host, "/* no backend */").await;
-            hosts.push((self.config.host_name(host), connected.map(|(_, role)| role)));
-        }
-        hosts
+            (self.config.host_name(host), connected.map(|(_, role)| role))
+        };
+        join_all((0..self.config.hosts.len()).map(probe)).await
     }
 
     async fn connect_to(
@@ -522,17 +554,19 @@ impl Database {
         if !row.try_get::<_, bool>(1)? {
             return Err(PostgresError::FsyncOff);
         }
-        let mut has_cluster = row.try_get(4)?;
+        let (mut has_cluster, mut has_other_cluster) = (row.try_get(4)?, false);
         if has_cluster && let Some(id) = self.cluster_id.get() {
-            let statement = format!("SELECT FROM \"{schema}\".cluster WHERE id = $1");
+            let statement = format!("SELECT id = $1 FROM \"{schema}\".cluster");
             let values = [(id as _, Type::TEXT)];
             let rows = complete(&mut messages, client.query_typed(&statement, &values)).await?;
-            has_cluster = !rows.is_empty();
+            let is_same = rows.first().map(|row| row.try_get(0)).transpose()?;
+            (has_cluster, has_other_cluster) = (is_same == Some(true), is_same == Some(false));
         }
         let role = HostRole {
             is_primary: !row.try_get::<_, bool>(0)?,
             standby_names: row.try_get(2)?,
             has_cluster,
+            has_other_cluster,
         };
         Ok((Session { client, messages, host, unconfirmed }, role))
     }

@@ -38,7 +38,7 @@ impl Database {
             return Ok(None);
         }
         let statement = "SELECT schema_version FROM straum.cluster";
-        let rows = self.query(Lane::Maintenance, statement, &[]).await?;
+        let rows = self.query_any_host(Lane::Maintenance, statement, &[]).await?;
         match rows.first().map(|row| row.try_get(0)).transpose()? {
             None => return Ok(None),
             Some(SCHEMA_VERSION) => {}
@@ -50,7 +50,7 @@ impl Database {
             FROM straum.barrier(), straum.cluster";
         let row = only_row(self.query_any_host(Lane::ReadJournal, statement, &[]).await?)?;
         let (id, bucket): (String, _) = (row.try_get(0)?, row.try_get(1)?);
-        self.pin_cluster(&id);
+        self.pin_cluster(&id).await?;
         Ok(Some(ClusterRow { id, bucket, epoch: row.try_get(2)?, has_entries: row.try_get(3)? }))
     }
 

@@ -6,13 +6,14 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use kafka_protocol::ResponseError::KafkaStorageError;
+use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::time::sleep;
 
 use super::broker::{Broker, assert_retriable, assert_succeeds, bucket_url, large_batch, record};
 use super::proxy::{Edits, Proxy};
 use super::rules::{ALL_RULES, safety_window};
-use super::server::{Server, program};
+use super::server::{Server, program, url};
 use super::{DEADLINE, fault_length, poll, run, within};
 use crate::common::produce_request;
 use crate::process::BrokerProcess;
@@ -110,6 +111,25 @@ fn cluster_rides_out_a_full_database() {
 #[test]
 fn cluster_rides_out_a_missing_standby() {
     run(ride_out(Outage::NoStandby, ALL_RULES));
+}
+
+#[test]
+fn brokers_leave_a_corrupt_primary_that_keeps_running() {
+    run(async {
+        let (primary, standby) = Server::pair().await;
+        let url = url(&[primary.port, standby.port]);
+        let broker = Broker::start(&[&url]).await;
+        broker.produce("before").await;
+        broker.signal(Signal::STOP); // A commit that times out would make it leave too.
+        standby.promote().await;
+        let corrupt = "CREATE OR REPLACE FUNCTION straum.barrier() RETURNS boolean
+            LANGUAGE plpgsql AS 'BEGIN RAISE data_corrupted; END'";
+        primary.sql(corrupt).await;
+        broker.signal(Signal::CONT);
+        broker.produce("after").await;
+        let new = Broker::start(&[&url]).await;
+        assert_eq!(new.consume_through("after").await, ["before", "after"]);
+    });
 }
 
 #[test]

@@ -50,6 +50,7 @@ fn reinitialized_host_neither_splits_nor_halts_the_cluster() {
         server.start().await;
         second.produce("after").await;
         assert_eq!(second.consume_through("after").await, ["before", "after"]);
+        Broker::assert_rejected(&[&url(&[empty.port, server.port])], "different clusters").await;
     });
 }
 
