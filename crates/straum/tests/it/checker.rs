@@ -143,8 +143,12 @@ fn checker_detects_every_injected_bug_without_false_positives() {
 fn assert_valid(run: impl Fn() -> Verdict) {
     let is_starved = |verdict: &Verdict| {
         let mut names = verdict.findings.iter().map(|finding| finding.name);
+        // Stuck clients can use up the time in which a group must catch up.
+        let is_stuck = names.clone().any(|name| name == "stuck");
         verdict.validity != Validity::Valid
-            && names.all(|name| ["never-succeeds", "stuck"].contains(&name))
+            && names.all(|name| {
+                ["never-succeeds", "stuck"].contains(&name) || is_stuck && name == "unprocessed"
+            })
     };
     let verdict = (0..3).map(|_| run()).find(|verdict| !is_starved(verdict)).unwrap_or_else(run);
     assert_eq!(verdict.validity, Validity::Valid, "{verdict:#?}");

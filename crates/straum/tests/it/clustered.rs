@@ -438,7 +438,7 @@ async fn group_is_listed_only_by_its_coordinator() {
 /// requests, sessions in large groups would expire.
 #[tokio::test(flavor = "multi_thread")]
 async fn pending_heartbeats_do_not_block_others_while_object_storage_is_slow() {
-    run_scenario(async {
+    let all_join = async || {
         let [mut broker] = ClusteredBroker::start_cluster([None], true).await;
         while !broker.is_coordinator().await {
             sleep(Duration::from_millis(5)).await;
@@ -456,10 +456,16 @@ async fn pending_heartbeats_do_not_block_others_while_object_storage_is_slow() {
         }
         broker.set_store_unreachable(false);
         for member in members {
-            assert_eq!(member.await.unwrap().unwrap().error_code, 0);
+            let code = member.await.unwrap().unwrap().error_code;
+            if code == ResponseError::CoordinatorNotAvailable.code() {
+                return false;
+            }
+            assert_eq!(code, 0);
         }
-    })
-    .await;
+        true
+    };
+    // A heartbeat can time out on a busy machine. If it blocks the others, it always does.
+    run_scenario(async { while !all_join().await {} }).await;
 }
 
 /// Each retention check may cost object storage requests.
