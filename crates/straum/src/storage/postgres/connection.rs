@@ -192,7 +192,8 @@ impl PostgresError {
         match self {
             // During a failover, all servers may be standbys for a moment.
             Self::NoHost(errors) => errors.iter().all(|(_, error)| {
-                error.is_transient() || errors.len() > 1 && matches!(error, Self::ReadOnly)
+                let awaits_failover = matches!(error, Self::ReadOnly) || error.is_server_fault();
+                error.is_transient() || errors.len() > 1 && awaits_failover
             }),
             Self::ConnectTimeout(_) | Self::Timeout(_) | Self::Warning(_) | Self::NoCluster => true,
             Self::Client(error) => hint(error).is_empty(),
@@ -200,15 +201,21 @@ impl PostgresError {
         }
     }
 
-    /// Returns whether the server may have been replaced: a commit's wait for the standby may have
-    /// timed out or been canceled, or the server is out of resources (SQLSTATE classes 53 and 54),
-    /// has an I/O error (58) or is corrupt (XX).
-    fn suggests_failover(&self) -> bool {
+    /// Returns whether a statement has failed as it could on a deposed primary.
+    fn suggests_failover(&self, lane: Lane) -> bool {
+        // One corrupt object must not make appends reconnect whenever a consumer asks for it.
+        let is_object = matches!(lane, Lane::ReadObject | Lane::WriteObject);
+        matches!(self, Self::Timeout(_) | Self::Warning(_)) || self.is_server_fault() && !is_object
+    }
+
+    /// Returns whether the server is out of resources (SQLSTATE classes 53 and 54), has an I/O
+    /// error (58) or is corrupt (XX).
+    fn is_server_fault(&self) -> bool {
         match self {
             Self::Client(error) => error.code().is_some_and(|state| {
                 ["53", "54", "58", "XX"].iter().any(|class| state.code().starts_with(class))
             }),
-            _ => matches!(self, Self::Timeout(_) | Self::Warning(_) | Self::CorruptPage(_)),
+            _ => matches!(self, Self::CorruptPage(_)),
         }
     }
 
@@ -384,7 +391,7 @@ impl Database {
     ) -> Result<Vec<Row>, PostgresError> {
         for _ in 1..self.config.hosts.len() {
             match self.query(lane, statement, values).await {
-                Err(error) if error.suggests_failover() => {}
+                Err(error) if error.suggests_failover(lane) => {}
                 result => return result,
             }
         }
@@ -447,7 +454,7 @@ impl Database {
             };
             let result = timeout(limit, complete(messages, request)).await;
             let result = result.unwrap_or(Err(PostgresError::Timeout(limit)));
-            if result.as_ref().is_err_and(PostgresError::suggests_failover) {
+            if result.as_ref().is_err_and(|error| error.suggests_failover(lane)) {
                 // A deposed primary accepts connections, but never confirms a commit.
                 self.preferred_host.store(session.host + 1, Ordering::Relaxed);
                 self.unconfirmed.fetch_add(1, Ordering::Relaxed);

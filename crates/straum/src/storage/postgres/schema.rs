@@ -26,7 +26,8 @@ impl Database {
             SELECT EXISTS (SELECT FROM pg_class WHERE relnamespace = n.oid AND relname = 'cluster')
             FROM pg_namespace n WHERE nspname = $1";
         let schema = self.schema();
-        let rows = self.query(Lane::Maintenance, statement, &[(&schema, Type::TEXT)]).await?;
+        let rows =
+            self.query_any_host(Lane::Maintenance, statement, &[(&schema, Type::TEXT)]).await?;
         Ok((!rows.is_empty(), rows.first().map_or(Ok(false), |row| row.try_get(0))?))
     }
 
