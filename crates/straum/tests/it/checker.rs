@@ -23,13 +23,12 @@ const MAX_ATTEMPTS: u64 = 20;
 /// The duration of a workload.
 const TIME_LIMIT: Nanos = 4 * SECOND;
 
-fn run_and_check(
-    broker: &mut BrokersUnderTest,
-    rate: f64,
-    seed: u64,
-    observer: &mut dyn RunObserver,
-) -> Verdict {
-    run_and_check_with(&settings(rate, seed), broker, observer)
+/// Runs the workload under faults, with the time limit and the fault interval multiplied by `scale`.
+fn run_and_check(broker: &mut BrokersUnderTest, rate: f64, scale: u64) -> Verdict {
+    let mut settings = settings(rate, 1);
+    settings.time_limit_ns *= scale;
+    settings.fault_interval_ns *= scale;
+    run_and_check_with(&settings, broker, &mut ())
 }
 
 fn settings(rate: f64, seed: u64) -> KafkaRunSettings {
@@ -89,18 +88,15 @@ fn checker_detects_every_injected_bug_without_false_positives() {
         runtime.spawn(accept_connections(server, listener, ListenerConfig::default()));
         (crate::faulty_broker::start_proxy(address, bug), runtime)
     };
-    let check_run = |bug: Option<Bug>, (transactions, share), address, seed| {
+    let check_run = |bug: Option<Bug>, (transactions, share), address, seed, scale: u64| {
         // This bug is only visible if the producer has further batches in flight to the partition.
         let rate = if bug == Some(Bug::RejectAndContinue) { 1_000.0 } else { 100.0 };
-        // A resurrected record only counts as an anomaly if it was absent for 5 seconds.
-        let time_limit_ns =
-            if bug == Some(Bug::ResurrectRecord) { 3 * TIME_LIMIT } else { TIME_LIMIT };
         let broker = &mut BrokersUnderTest::External(vec![address]);
         // The third client uses version 1 of the transaction protocol.
         let clients = if transactions && bug.is_none() { 3 } else { 2 };
         let settings = KafkaRunSettings {
             clients,
-            time_limit_ns,
+            time_limit_ns: scale * TIME_LIMIT,
             transactions,
             share,
             ..settings(rate, seed)
@@ -114,7 +110,9 @@ fn checker_detects_every_injected_bug_without_false_positives() {
         let (address, _runtime) = start(Some(bug));
         let is_detected = |seed| {
             let workload = (bug.needs_transactions(), bug.needs_share_groups());
-            let findings = check_run(Some(bug), workload, address, seed).findings;
+            // A resurrected record only counts as an anomaly if it was absent for 5 seconds.
+            let scale = if bug == Bug::ResurrectRecord { 3 } else { 1 };
+            let findings = check_run(Some(bug), workload, address, seed, scale).findings;
             let names: Vec<_> = findings.iter().map(|finding| finding.name).collect();
             println!("{bug:?}, seed {seed}: {names:?}");
             names.iter().any(|name| bug.expected_anomalies().contains(name))
@@ -128,9 +126,9 @@ fn checker_detects_every_injected_bug_without_false_positives() {
         }
         for workload in [(false, false), (true, false), (false, true), (true, true)] {
             scope.spawn(move || {
-                assert_valid(|| {
+                assert_valid(|scale| {
                     let (address, _runtime) = start(None);
-                    check_run(None, workload, address, 1)
+                    check_run(None, workload, address, 1, scale)
                 });
             });
         }
@@ -139,8 +137,9 @@ fn checker_detects_every_injected_bug_without_false_positives() {
 
 /// Asserts that a run is valid. A busy machine can starve a run this short: a client waits for ten
 /// seconds, brokers are down for all attempts of a rare operation, or too little happens for a
-/// verdict. Only such a run is repeated; any other anomaly fails at once.
-fn assert_valid(run: impl Fn() -> Verdict) {
+/// verdict. Only such a run is repeated, with a larger time scale as its argument; any other anomaly
+/// fails at once.
+fn assert_valid(run: impl Fn(u64) -> Verdict) {
     let is_starved = |verdict: &Verdict| {
         let mut names = verdict.findings.iter().map(|finding| finding.name);
         // Stuck clients can use up the time in which a group must catch up.
@@ -150,7 +149,8 @@ fn assert_valid(run: impl Fn() -> Verdict) {
                 ["never-succeeds", "stuck"].contains(&name) || is_stuck && name == "unprocessed"
             })
     };
-    let verdict = (0..3).map(|_| run()).find(|verdict| !is_starved(verdict)).unwrap_or_else(run);
+    let verdict = [1, 2, 4].into_iter().map(&run).find(|verdict| !is_starved(verdict));
+    let verdict = verdict.unwrap_or_else(|| run(8));
     assert_eq!(verdict.validity, Validity::Valid, "{verdict:#?}");
 }
 
@@ -164,17 +164,17 @@ fn cluster_is_valid_under_kills_and_pauses() {
     assert_valid(check_cluster);
 }
 
-fn check_standalone_broker() -> Verdict {
+fn check_standalone_broker(scale: u64) -> Verdict {
     let dir = TempDir::new().unwrap();
     let binary = env!("CARGO_BIN_EXE_straum").into();
     let arguments = ["serve", "--data-dir={dir}", "--listen=127.0.0.1:{port}"].map(str::to_owned);
     let faults = vec![BrokerFaultKind::Kill, BrokerFaultKind::Pause];
     let mut machine = BrokerMachine::new(binary, &arguments, dir.path(), &faults, 1).unwrap();
     machine.wait_until_ready(|| false).unwrap();
-    run_and_check(&mut BrokersUnderTest::Managed(vec![machine], faults), 500.0, 1, &mut ())
+    run_and_check(&mut BrokersUnderTest::Managed(vec![machine], faults), 500.0, scale)
 }
 
-fn check_cluster() -> Verdict {
+fn check_cluster(scale: u64) -> Verdict {
     let dir = TempDir::new().unwrap();
     let store = format!("--store=file://{}/store", dir.path().display());
     let arguments =
@@ -188,5 +188,5 @@ fn check_cluster() -> Verdict {
         machine
     };
     let mut machines = BrokersUnderTest::Managed((1..=3).map(start).collect(), faults.clone());
-    run_and_check(&mut machines, 200.0, 1, &mut ())
+    run_and_check(&mut machines, 200.0, scale)
 }
