@@ -312,7 +312,7 @@ pub struct Database {
     connections: [Mutex<Option<Session>>; CONNECTIONS],
     /// The host that a new connection tries first.
     preferred_host: AtomicUsize,
-    /// The number of unconfirmed statements. Each casts doubt on all older connections.
+    /// The number of statements that suggested a failover. Each casts doubt on all older connections.
     unconfirmed: AtomicU64,
     /// The cluster's id, once it is known, if there are several hosts to choose from.
     cluster_id: OnceLock<String>,
