@@ -190,6 +190,8 @@ impl PostgresError {
     /// Returns whether the error may go away by itself, as during a restart or a failover.
     pub fn is_transient(&self) -> bool {
         match self {
+            // The URL works on the primary. A standby may not have its role or database yet.
+            Self::NoHost(errors) if errors.iter().any(|it| matches!(it.1, Self::NoCluster)) => true,
             // During a failover, all servers may be standbys for a moment.
             Self::NoHost(errors) => errors.iter().all(|(_, error)| {
                 let awaits_failover = matches!(error, Self::ReadOnly) || error.is_server_fault();

@@ -58,6 +58,21 @@ fn broker_waits_for_a_database_that_is_not_up() {
 }
 
 #[test]
+fn broker_waits_for_a_standby_to_replay_the_creation_of_its_role() {
+    run(async {
+        let (primary, standby) = Server::pair().await;
+        standby.sql("SELECT pg_wal_replay_pause()").await;
+        standby.wait_until("pg_get_wal_replay_pause_state() = 'paused'").await;
+        primary.sql("CREATE ROLE late LOGIN IN ROLE straum").await;
+        let url = url(&[primary.port, standby.port]).replace("straum@", "late@");
+        let broker = Broker::spawn(&[&url], &[]);
+        broker.wait_for_log("does not exist").await;
+        standby.sql("SELECT pg_wal_replay_resume()").await;
+        broker.produce("first").await;
+    });
+}
+
+#[test]
 fn broker_starts_over_if_the_database_stalls_during_the_start() {
     run(async {
         let server = Server::primary().await;
