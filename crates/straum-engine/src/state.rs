@@ -71,7 +71,7 @@ pub(crate) struct State {
     idle_transactions: BTreeSet<(u64, Arc<str>)>,
     /// The transactional ids that have staged an offset in an open transaction, keyed by
     /// [`offset_key`].
-    staged: BTreeMap<Box<[u8]>, BTreeSet<Arc<str>>>,
+    staged: BTreeMap<Box<[u8]>, transactions::StagingOrder>,
     /// Share-partitions, keyed by [`offset_key`].
     pub(crate) shares: SnapshotMap<Box<[u8]>, SharePartition>,
     /// The size of the transaction markers appended: control records and aborted-transaction index

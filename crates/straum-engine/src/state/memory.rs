@@ -92,7 +92,7 @@ fn register_bytes(name: &str, value_len: usize) -> u64 {
 }
 
 pub(super) fn staged_bytes(key_len: usize, metadata_len: usize) -> u64 {
-    400 + 3 * allocation_bytes(key_len) + allocation_bytes(metadata_len)
+    488 + 3 * allocation_bytes(key_len) + allocation_bytes(metadata_len)
 }
 
 pub(super) fn participant_bytes(name: &str) -> u64 {

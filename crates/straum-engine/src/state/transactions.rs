@@ -54,6 +54,10 @@ pub(crate) struct Transaction {
     pub(crate) staged: BTreeMap<Box<[u8]>, (RegisterVersion, StoredOffset)>,
 }
 
+/// The transactional ids that have staged an offset for one key, by that offset's version. A commit
+/// then visits only those that it supersedes.
+pub(super) type StagingOrder = BTreeSet<(RegisterVersion, Arc<str>)>;
+
 fn participant_key(participant: TransactionParticipant<'_>) -> (bool, Box<str>) {
     let (is_group, name) = participant.kind_and_name();
     (is_group, name.into())
@@ -388,12 +392,15 @@ impl State {
         let stored_offset = StoredOffset { offset, metadata: metadata.into(), time_ms: now_ms };
         let id = self.shared_id(issuer.transactional_id);
         if let Some(open) = self.get_or_open_transaction(&id) {
-            if let Some((_, old)) = open.staged.insert(key.clone(), (version, stored_offset)) {
+            let replaced = open.staged.insert(key.clone(), (version, stored_offset));
+            let order = self.staged.entry(key.clone()).or_default();
+            if let Some((old_version, old)) = replaced {
+                order.remove(&(old_version, Arc::clone(&id)));
                 self.topics.transaction_bytes -= staged_bytes(key.len(), old.metadata.len());
             }
             self.topics.transaction_bytes += staged_bytes(key.len(), metadata.len());
             self.topics.staged.insert_key(&key);
-            self.staged.entry(key).or_default().insert(id);
+            order.insert((version, id));
         }
         Outcome::Done
     }
@@ -405,21 +412,19 @@ impl State {
 
     /// Discards the offsets staged under `key` whose version is lower than `before`.
     pub(super) fn discard_staged_offsets(&mut self, key: &[u8], before: RegisterVersion) {
-        let Some(ids) = self.staged.remove(key) else { return };
-        let mut remaining = BTreeSet::new();
-        for id in ids {
-            let Some(open) = self.transactions.get_mut(&*id) else { continue };
-            if let Some((_, old)) = open.staged.get(key).filter(|(version, _)| *version < before) {
+        let Some(order) = self.staged.get_mut(key) else { return };
+        while order.first().is_some_and(|(version, _)| *version < before)
+            && let Some((_, id)) = order.pop_first()
+        {
+            if let Some(open) = self.transactions.get_mut(&*id)
+                && let Some((_, old)) = open.staged.remove(key)
+            {
                 self.topics.transaction_bytes -= staged_bytes(key.len(), old.metadata.len());
-                open.staged.remove(key);
-            } else {
-                remaining.insert(id);
             }
         }
-        if remaining.is_empty() {
+        if order.is_empty() {
+            self.staged.remove(key);
             self.topics.staged.remove_key(key);
-        } else {
-            self.staged.insert(key.into(), remaining);
         }
     }
 
@@ -462,7 +467,7 @@ impl State {
                 self.write_transaction_marker(slot, log_id, first_offset, end);
             }
             for (key, (version, stored_offset)) in mem::take(&mut ended.staged) {
-                self.resolve_staged_offset(id, &key, version, stored_offset, end.is_commit);
+                self.resolve_staged_offset(&shared_id, &key, version, stored_offset, end.is_commit);
             }
         } else {
             ended.was_committed = Some(false);
@@ -512,7 +517,7 @@ impl State {
     /// Commits or discards a staged offset.
     fn resolve_staged_offset(
         &mut self,
-        id: &str,
+        id: &Arc<str>,
         key: &[u8],
         version: RegisterVersion,
         stored_offset: StoredOffset,
@@ -525,9 +530,9 @@ impl State {
                 StoredOffset { time_ms: self.time_ms, ..stored_offset },
             );
         }
-        if let Some(ids) = self.staged.get_mut(key) {
-            ids.remove(id);
-            if ids.is_empty() {
+        if let Some(order) = self.staged.get_mut(key) {
+            order.remove(&(version, Arc::clone(id)));
+            if order.is_empty() {
                 self.staged.remove(key);
                 self.topics.staged.remove_key(key);
             }
@@ -581,8 +586,8 @@ impl State {
             for (slot, (_, first_offset)) in &current.logs {
                 self.logs.unstable.begin(*slot, *first_offset, id);
             }
-            for key in current.staged.keys() {
-                self.staged.entry(key.clone()).or_default().insert(Arc::clone(id));
+            for (key, (version, _)) in &current.staged {
+                self.staged.entry(key.clone()).or_default().insert((*version, Arc::clone(id)));
                 self.topics.staged.insert_key(key);
             }
             for (_, log) in current.participants.iter().filter(|(is_group, _)| !is_group) {

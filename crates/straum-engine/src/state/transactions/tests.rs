@@ -244,7 +244,7 @@ fn last_staged_offset_wins_regardless_of_commit_order() {
             let producer = ProducerEpoch { id: index as u64 + 1, epoch: 0 };
             TransactionalProducer { transactional_id: ids[index], producer, transaction: 0 }
         };
-        for index in 0..2 {
+        for index in [1, 0, 1] {
             let (group, log, offset) = ("g", "k", 10 + index as u64);
             let staged =
                 Command::StageOffset { issuer: issuer(index), group, log, offset, metadata: b"" };
