@@ -157,7 +157,7 @@ async fn respond(call: ApiCall, mut request: FetchRequest, deadline: Instant) ->
     };
     if let Some(session) = &mut session {
         session.expand(&mut request);
-    } else if request.isolation_level == READ_COMMITTED {
+    } else {
         drop_repeated_partitions(&mut request);
     }
     let image = call.fresh_image().await?;
@@ -211,9 +211,14 @@ async fn plan_and_wait(
     }
 }
 
-/// Keeps one of each partition, as Kafka does. Each would list the same aborted transactions, which
-/// do not count toward `max_bytes`.
+/// Keeps one of each partition, as Kafka does. `max_bytes` limits neither the aborted transactions
+/// that each would list, nor what it would read from storage to learn that a batch does not fit.
 fn drop_repeated_partitions(request: &mut FetchRequest) {
+    if let [topic] = &request.topics[..]
+        && topic.partitions.is_sorted_by(|a, b| a.partition < b.partition)
+    {
+        return;
+    }
     let (mut topics, mut seen) = (foldhash::HashMap::default(), foldhash::HashSet::default());
     for (index, topic) in request.topics.iter_mut().enumerate() {
         let first = *topics.entry((topic.topic.clone(), topic.topic_id)).or_insert(index);

@@ -211,6 +211,21 @@ fn lagging_consumer_does_not_wait_for_min_bytes() {
 }
 
 #[test]
+fn repeated_partition_is_read_once() {
+    run_in_every_mode(|brokers| async move {
+        let mut client = brokers.client(0);
+        client.create_topic("t", 2, &[]).await;
+        append(&mut client, "t", 0, "a").await;
+        for (session_epoch, topics) in [(-1, 1), (-1, 2), (0, 2)] {
+            let mut request = fetch_request("t", &[0, 0, 1], 0).with_session_epoch(session_epoch);
+            request.topics = vec![request.topics[0].clone(); topics];
+            let response = client.call(&request, VERSION).await;
+            assert_eq!(listed(&response), [("t", 0, true), ("t", 1, false)]);
+        }
+    });
+}
+
+#[test]
 fn topics_are_found_by_id() {
     run_in_every_mode(|brokers| async move {
         let id = brokers.create_topic(0, "t", 1).await;
