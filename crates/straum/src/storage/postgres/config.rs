@@ -90,6 +90,9 @@ pub struct PostgresConfig {
     /// The host names or socket directories, with their ports. Never empty.
     pub(super) hosts: Vec<(String, u16)>,
     pub(super) connect_timeout: Duration,
+    /// Identifies this process in the comment that starts each of its statements. It outlives a
+    /// failed attempt to start, so that the next one terminates the backends that it has left.
+    pub(super) instance: u64,
     /// The settings that all hosts share.
     client: Box<tokio_postgres::Config>,
 }
@@ -229,7 +232,8 @@ impl PostgresConfig {
                 .map_err(|_| InvalidValue("connect_timeout", "a number of seconds"))?,
         };
         let hosts = parse_hosts(get("host"), get("port"))?;
-        Ok(Self { parameters, hosts, connect_timeout, client: Box::new(client) })
+        let instance = uuid::Uuid::new_v4().as_u64_pair().0;
+        Ok(Self { parameters, hosts, connect_timeout, instance, client: Box::new(client) })
     }
 
     fn get(&self, name: &str) -> Option<&str> {

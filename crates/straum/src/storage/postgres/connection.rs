@@ -309,8 +309,6 @@ pub struct Database {
     config: PostgresConfig,
     tls: MakeRustlsConnect,
     pub(super) metrics: Metrics,
-    /// Identifies this process in the comment that starts each of its statements.
-    instance: u64,
     connections: [Mutex<Option<Session>>; CONNECTIONS],
     /// The host that a new connection tries first.
     preferred_host: AtomicUsize,
@@ -336,7 +334,6 @@ impl Database {
             config: config.clone(),
             tls: MakeRustlsConnect::new(config.tls().map_err(PostgresError::Tls)?),
             metrics: metrics.clone(),
-            instance: uuid::Uuid::new_v4().as_u64_pair().0,
             connections: Default::default(),
             preferred_host: AtomicUsize::new(0),
             unconfirmed: AtomicU64::new(0),
@@ -435,8 +432,8 @@ impl Database {
             let (mut slot, index, others) = locked.map_err(|_| PostgresError::Timeout(limit))?;
             drop(others);
             let mut statement = self.comment_prefix();
-            write!(statement, "{:016x}/{} */", self.instance, lane.connections().start + index)
-                .ok();
+            let number = lane.connections().start + index;
+            write!(statement, "{:016x}/{number} */", self.config.instance).ok();
             // If this future is dropped in mid-statement, the connection goes with it.
             let unconfirmed = self.unconfirmed.load(Ordering::Relaxed);
             let reused =

@@ -73,6 +73,25 @@ fn broker_waits_for_a_standby_to_replay_the_creation_of_its_role() {
 }
 
 #[test]
+fn attempts_to_start_without_the_standby_leave_no_backends_behind() {
+    run(async {
+        let (primary, mut standby) = Server::pair().await;
+        let url = url(&[primary.port]);
+        drop(Broker::start(&[&url]).await);
+        primary
+            .wait_until("NOT EXISTS (SELECT FROM pg_stat_activity WHERE query LIKE '/* straum%')")
+            .await;
+        standby.crash();
+        let _broker = Broker::spawn(&[&url], &[]);
+        let waiting = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+        primary.wait_until(&format!("EXISTS (SELECT {waiting})")).await;
+        let first = primary.sql(&format!("SELECT min(pid) {waiting}")).await;
+        primary.wait_until(&format!("EXISTS (SELECT {waiting} AND pid <> {first})")).await;
+        assert_eq!(primary.sql(&format!("SELECT count(*) {waiting} AND pid = {first}")).await, "0");
+    });
+}
+
+#[test]
 fn broker_starts_over_if_the_database_stalls_during_the_start() {
     run(async {
         let server = Server::primary().await;
