@@ -1,13 +1,15 @@
 //! The memory budget for connections, requests and responses.
 //!
 //! A request reserves memory before it uses it, and waits if there is too little. It may need more
-//! later, as for decompression. Three rules keep requests from blocking each other:
+//! later, as for decompression. Four rules keep requests from blocking each other:
 //!
 //! - **Headroom.** A reservation must leave memory free, and the more its client and its connection
 //!   hold, the more it must leave (the dynamic thresholds of Choudhury and Hahne, 1998). The
 //!   heaviest client therefore waits first, and light ones still find memory.
 //! - **Admission.** A request is received only if one of those in progress could still grow, were
 //!   all the others to keep what they were received with (as in Dijkstra's banker's algorithm).
+//! - **Aging.** Many light clients leave no headroom. Memory is therefore set aside for the oldest
+//!   request of a light client, if the requests in progress will release enough.
 //! - **Eviction.** While a request waits, a connection that holds memory at its client's pace is
 //!   closed if it has stalled, or if it is much heavier than the one that waits. A long poll is
 //!   ended instead.
@@ -42,7 +44,7 @@ pub const TLS_CONNECTION_BYTES: usize = 16 * 1024;
 /// The budget thereby also limits the number of such threads.
 pub const READ_THREAD_BYTES: usize = 1024 * 1024;
 
-/// A connection that holds less than this, in bytes, is never evicted for having stalled.
+/// A connection that holds less than this, in bytes, is evicted only if its memory is needed.
 const SMALL_BYTES: usize = 16 * 1024;
 
 /// A connection has stalled if it transfers less than [`PROGRESS_BYTES`] in this time.
@@ -63,6 +65,9 @@ const MAX_RECLAIM_INTERVAL: Duration = Duration::from_millis(320);
 /// Otherwise small requests could starve a large one, and requests that all need more memory could
 /// wait for each other.
 const STARVATION_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// After this time, a waiting request may get the [`Claim`].
+const AGING_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long a request that waits to grow keeps new requests out. Those in progress have ended by
 /// then, so what is left, such as the long polls of idle consumers, may never leave it enough.
@@ -171,6 +176,7 @@ struct Ledger {
     /// The connection that was last served from the headroom, until it releases memory.
     overdrawn: Option<usize>,
     overdrawn_at: Instant,
+    claim: Option<Claim>,
     reclaimed_at: Instant,
     evictions: u64,
 }
@@ -255,6 +261,15 @@ struct Waiter {
     since: Instant,
 }
 
+/// Sets memory aside for a waiter, which a stream of smaller requests would otherwise starve.
+#[derive(Clone, Copy, Debug)]
+struct Claim {
+    key: WaiterKey,
+    since: Instant,
+    /// Connections with less memory than this ignore the claim: they are not what fills the budget.
+    min_bytes: usize,
+}
+
 /// The first waiter of a queue.
 struct QueueHead {
     key: WaiterKey,
@@ -283,6 +298,7 @@ impl MemoryBudget {
             serves_newest: false,
             overdrawn: None,
             overdrawn_at: Instant::now(),
+            claim: None,
             reclaimed_at: Instant::now(),
             evictions: 0,
         };
@@ -431,6 +447,23 @@ impl Ledger {
 
     /// Returns how much memory must be released before `bytes` can be reserved.
     fn missing_bytes(&self, connection: usize, purpose: Purpose, bytes: usize) -> usize {
+        let claimed_bytes = self.claimed_bytes(connection, purpose, bytes).unwrap_or(0);
+        let required_bytes = self.required_bytes(connection, purpose, bytes);
+        required_bytes.max(claimed_bytes + bytes).saturating_sub(self.capacity_bytes)
+    }
+
+    /// Returns the capacity that the [`Claim`] requires, if a reservation has to respect it.
+    fn claimed_bytes(&self, connection: usize, purpose: Purpose, bytes: usize) -> Option<usize> {
+        let Claim { key, min_bytes, .. } = self.claim?;
+        let ((claimant, _), held_bytes) =
+            (self.waiters.get(&key)?, self.connections[connection].bytes);
+        let must_finish = purpose == Purpose::Continue && held_bytes >= min_bytes;
+        (connection != claimant.connection && held_bytes + bytes >= min_bytes && !must_finish)
+            .then(|| self.required_bytes(claimant.connection, key.purpose, claimant.bytes))
+    }
+
+    /// Returns the smallest capacity with which `bytes` could be reserved now.
+    fn required_bytes(&self, connection: usize, purpose: Purpose, bytes: usize) -> usize {
         let (client_bytes, connection_bytes) = self.weights(connection);
         let (client_bytes, connection_bytes) = (client_bytes + bytes, connection_bytes + bytes);
         let unit = self.capacity_bytes / 16;
@@ -450,7 +483,7 @@ impl Ledger {
             let headroom_bytes = client_bytes.min(3 * unit) + connection_bytes.min(2 * unit);
             used_bytes.max(self.received_bytes + set_aside_bytes) + headroom_bytes
         };
-        (unavailable_bytes + bytes).saturating_sub(self.capacity_bytes)
+        unavailable_bytes + bytes
     }
 
     fn try_charge(&mut self, connection: usize, purpose: Purpose, bytes: usize) -> bool {
@@ -484,7 +517,7 @@ impl Ledger {
         self.serve_waiters();
     }
 
-    /// Returns the first waiter of each queue, lightest client first, then oldest first.
+    /// Returns the first waiter of each queue, lightest client first, then by age.
     fn queue_heads(&self) -> Vec<QueueHead> {
         let (mut heads, mut rest) = (Vec::new(), self.waiters.range(..).peekable());
         while let Some((&key, &(waiter, _))) = rest.next() {
@@ -494,7 +527,8 @@ impl Ledger {
             }
             heads.push(QueueHead { key, waiter, is_alone });
         }
-        heads.sort_by_cached_key(|head| (self.clients[head.key.client].bytes, head.key.ticket));
+        let by_age = |ticket: u64| if self.serves_newest { !ticket } else { ticket };
+        heads.sort_by_cached_key(|it| (self.clients[it.key.client].bytes, by_age(it.key.ticket)));
         heads
     }
 
@@ -507,7 +541,7 @@ impl Ledger {
         let now = Instant::now();
         for QueueHead { key: head, waiter, is_alone } in self.queue_heads() {
             let may_overdraw = |ledger: &Self, waiter: &Waiter| {
-                head.purpose == Purpose::Continue && ledger.may_overdraw(waiter, now)
+                head.purpose == Purpose::Continue && ledger.may_overdraw(waiter, head.purpose, now)
             };
             if is_alone
                 && self.missing_bytes(waiter.connection, head.purpose, waiter.bytes) > 0
@@ -547,10 +581,11 @@ impl Ledger {
         self.all_waiters().filter(|(key, _)| key.purpose == Purpose::Continue).map(|(_, it)| it)
     }
 
-    fn may_overdraw(&self, waiter: &Waiter, now: Instant) -> bool {
+    fn may_overdraw(&self, waiter: &Waiter, purpose: Purpose, now: Instant) -> bool {
         self.overdrawn.is_none()
             && now >= waiter.since + STARVATION_TIMEOUT
             && waiter.bytes + self.capacity_bytes / 16 <= self.free_bytes(waiter.connection)
+            && self.claimed_bytes(waiter.connection, purpose, waiter.bytes).is_none()
     }
 
     fn overdraw(&mut self, key: WaiterKey) {
@@ -570,6 +605,7 @@ impl Ledger {
         let has_priority = |waiter: &Waiter| now < waiter.since + PRIORITY_TIMEOUT;
         let awaited = self.stuck_waiters().filter(|it| has_priority(it)).map(|it| it.bytes);
         self.awaited_bytes = awaited.fold(self.awaited_bytes / 8 * 7, usize::max);
+        self.claim = self.choose_claim(now);
         self.serve_waiters();
         let starving = || self.all_waiters().filter(|(_, it)| now >= it.since + STARVATION_TIMEOUT);
         // New requests would only add to the memory that those in progress are waiting for.
@@ -579,7 +615,8 @@ impl Ledger {
             self.overdrawn = None;
         }
         let candidates = self.all_waiters().filter(|(key, waiter)| {
-            (key.purpose == Purpose::Continue || !excludes_new) && self.may_overdraw(waiter, now)
+            (key.purpose == Purpose::Continue || !excludes_new)
+                && self.may_overdraw(waiter, key.purpose, now)
         });
         let candidates = candidates.map(|(key, _)| *key);
         if let Some(key) = candidates.min_by_key(|key| (key.purpose, key.ticket)) {
@@ -592,6 +629,33 @@ impl Ledger {
         if let Some(lightest) = self.queue_heads().into_iter().min_by_key(weigh) {
             self.evict_for(&lightest, weigh(&lightest), now);
         }
+    }
+
+    fn choose_claim(&self, now: Instant) -> Option<Claim> {
+        // Only these release their memory without needing more, and without delay.
+        let is_finishing = |connection: &ConnectionEntry| {
+            let mut reasons = connection.blocked.iter().map(|(_, it)| it.on);
+            connection.bytes > 2 * SMALL_BYTES
+                && reasons.all(|on| matches!(on, BlockedOn::Transfer | BlockedOn::Broker))
+        };
+        let finishing = self.connections.iter().filter(|(_, it)| is_finishing(it));
+        let (count, finishing_bytes) =
+            finishing.fold((0, 0), |(count, bytes), (_, it)| (count + 1, bytes + it.bytes));
+        let min_bytes = finishing_bytes.checked_div(2 * count)?;
+        let may_claim = |QueueHead { key, waiter, .. }: &QueueHead| {
+            now >= waiter.since + AGING_TIMEOUT
+                && self.weights(waiter.connection).0 <= self.capacity_bytes / 8
+                && self.required_bytes(waiter.connection, key.purpose, waiter.bytes)
+                    <= self.capacity_bytes + finishing_bytes
+        };
+        // A claim that is not met in time moves on: what it holds back may be what it waits for.
+        let current = self.claim.filter(|claim| self.waiters.contains_key(&claim.key));
+        let first_ticket = current
+            .map_or(0, |claim| claim.key.ticket + u64::from(now >= claim.since + PRIORITY_TIMEOUT));
+        let keys = self.queue_heads().into_iter().filter(may_claim).map(|head| head.key);
+        let key = keys.min_by_key(|key| key.ticket.wrapping_sub(first_ticket))?;
+        let since = current.filter(|claim| claim.key == key).map_or(now, |claim| claim.since);
+        Some(Claim { key, since, min_bytes })
     }
 
     /// Evicts all stalled connections, and as many much heavier ones as a waiter needs.
@@ -639,8 +703,9 @@ impl Ledger {
                             && weights.1 > SMALL_BYTES;
                     }
                     BlockedOn::Transfer => {
-                        now >= blocked.progress_at + STALL_TIMEOUT && weights.1 > SMALL_BYTES
-                            || is_heavier && missing_bytes > 0
+                        let has_stalled = now >= blocked.progress_at + STALL_TIMEOUT;
+                        has_stalled && weights.1 > SMALL_BYTES
+                            || (has_stalled || is_heavier) && missing_bytes > 0
                     }
                     BlockedOn::LongPoll => is_overdue && weights.1 > SMALL_BYTES,
                     BlockedOn::Client => {
@@ -1086,7 +1151,54 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn equally_heavy_clients_are_served_in_order_of_arrival() {
+    async fn slow_consumers_on_many_hosts_do_not_starve_larger_requests() {
+        let budget = &MemoryBudget::new(64 * MB, PinnedMemory::default());
+        let consume = |host: u64| async move {
+            let account = budget.open_account(host.to_string(), CONNECTION_BYTES);
+            loop {
+                let memory = account.reserve(1_000).await.unwrap();
+                memory.grow(MB).await.unwrap();
+                let _writing = account.blocked(BlockedOn::Transfer);
+                tokio::time::sleep(Duration::from_millis(500 + 11 * host)).await;
+            }
+        };
+        let produce = async {
+            tokio::time::sleep(STALL_TIMEOUT).await;
+            let account = budget.open_account("producer".into(), CONNECTION_BYTES);
+            for (frame_bytes, growth_bytes) in [(1_000, 4 * MB), (2 * MB, 0), (2 * MB, 20 * MB)] {
+                account.reserve(frame_bytes).await.unwrap().grow(growth_bytes).await.unwrap();
+            }
+        };
+        tokio::select! {
+            _ = (0..120).map(consume).collect::<FuturesUnordered<_>>().count() => unreachable!(),
+            produced = timeout(GROWTH_TIMEOUT / 2, produce) => produced.unwrap(),
+        }
+        assert_eq!(budget.usage().evictions, 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_request_does_not_wait_for_all_stalled_requests_of_many_hosts() {
+        for bytes in [SMALL_BYTES, 2 * SMALL_BYTES] {
+            let budget = &MemoryBudget::new(MB / 2, PinnedMemory::default());
+            let stall = |host: u64| async move {
+                let account = connect(budget, &host.to_string());
+                let _memory = account.reserve(bytes).await.unwrap();
+                let _reading = account.blocked(BlockedOn::Transfer);
+                account.evicted().await;
+            };
+            let request = async {
+                tokio::time::sleep(STALL_TIMEOUT / 2).await;
+                connect(budget, "late").reserve(bytes).await.unwrap();
+            };
+            tokio::select! {
+                _ = (0..200).map(stall).collect::<FuturesUnordered<_>>().count() => unreachable!(),
+                served = timeout(2 * STALL_TIMEOUT, request) => served.unwrap(),
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn oldest_of_equally_heavy_clients_has_the_first_turn() {
         let budget = MemoryBudget::new(64 * MB, PinnedMemory::default());
         let (late, early) = (connect(&budget, "late"), connect(&budget, "early"));
         let held = connect(&budget, "other").empty_reservation();
