@@ -8,6 +8,8 @@
 mod common;
 
 use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
 
 use common::{
     Client, NON_IDEMPOTENT, batch, encode_frame, fetch_request, open_broker, produce_request,
@@ -26,7 +28,9 @@ async fn main() {
     };
     let fetches_old_records = request == "fetch old records";
     let segment_bytes = if fetches_old_records { SMALL_SEGMENT_BYTES } else { SEGMENT_BYTES };
-    let (server, _broker_exit) = open_broker(Path::new(dir), segment_bytes);
+    let (mut server, _broker_exit) = open_broker(Path::new(dir), segment_bytes);
+    // Every poll is long under Valgrind.
+    Arc::get_mut(&mut server).unwrap().limits.network_turns.max_short_poll = Duration::MAX;
     let mut client = Client::new(&server);
     client.create_topic("t", 2, &[]).await;
     // A typical batch size for Kafka producers.

@@ -303,6 +303,7 @@ pub async fn dispatch(
     let scope = Arc::new(RequestScope {
         api_key,
         client: Arc::clone(&session.client),
+        user_hash: session.user_hash(),
         connection: session.connection,
         waiting_since: session.busy_since,
         memory,

@@ -2,6 +2,7 @@
 //! another runtime, so that decoding and encoding it does not delay other connections.
 
 use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
@@ -32,7 +33,7 @@ impl InFlight {
     ///
     /// # Errors
     /// Returns [`CloseConnection`] if no response is possible.
-    pub async fn respond(self, server: &ServerState) -> ResponseResult {
+    pub async fn respond(self, server: &Arc<ServerState>) -> ResponseResult {
         let Self { scope, mut response } = self;
         let while_small = poll_fn(|task| match large_request_runtime(server, &scope) {
             Some(runtime) => Poll::Ready(Err(runtime)),
@@ -42,7 +43,7 @@ impl InFlight {
         });
         let result = match while_small.await {
             Ok(result) => (result, drop(response)).0,
-            Err(runtime) => Box::pin(run_on(runtime, &scope, response)).await,
+            Err(runtime) => Box::pin(run_on(runtime, server, &scope, response)).await,
         };
         if let Ok(Some(response)) = &result {
             server.report_errors(&scope, &response.errors);
@@ -66,7 +67,7 @@ pub(super) fn start_handler(
         return handler(call);
     };
     let moved = call.clone();
-    Box::pin(run_on(runtime, &call.scope, async move { handler(&moved).await }))
+    Box::pin(run_on(runtime, &call.server, &call.scope, async move { handler(&moved).await }))
 }
 
 fn large_request_runtime<'a>(server: &'a ServerState, scope: &RequestScope) -> Option<&'a Handle> {
@@ -75,9 +76,12 @@ fn large_request_runtime<'a>(server: &'a ServerState, scope: &RequestScope) -> O
 
 async fn run_on<T: Send + 'static>(
     runtime: &Handle,
+    server: &Arc<ServerState>,
     scope: &Arc<RequestScope>,
     phase: impl Future<Output = Result<T, CloseConnection>> + Send + 'static,
 ) -> Result<T, CloseConnection> {
+    let (server, user) = (Arc::clone(server), scope.user_hash);
+    let phase = async move { server.limits.large_request_turns.run(|| user, pin!(phase)).await };
     let mut task = JoinSet::new(); // Aborts the task if the connection closes.
     task.spawn_on(CURRENT_REQUEST.scope(Arc::clone(scope), phase), runtime);
     task.join_next().await.and_then(Result::ok).ok_or(BrokerError::ShuttingDown)?

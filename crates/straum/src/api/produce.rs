@@ -235,7 +235,7 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
             });
         (None, writes.map(|(topics, is_diskless)| propose(topics, is_diskless, None)).collect())
     } else {
-        let backlog = call.server.limits.backlogs.for_user(user).track_request(call.body.len());
+        let backlog = call.server.limits.backlogs.get(user).track_request(call.body.len());
         let proposed = propose(topics, false, Some(backlog));
         (
             Some(proposed),

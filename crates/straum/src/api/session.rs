@@ -98,6 +98,12 @@ impl Session {
         self.peer.as_ref().is_some_and(|peer| !peer.is_first_message())
     }
 
+    /// Returns the hash of the user who is charged for this connection's CPU time. A broker does
+    /// not share it with the anonymous clients on its host.
+    pub fn user_hash(&self) -> u64 {
+        self.client.user_hash() ^ u64::from(self.is_broker())
+    }
+
     /// Returns the authentication deadline, or `None` if the client is authenticated or does not
     /// need to be.
     pub fn authentication_deadline(&self) -> Option<Instant> {

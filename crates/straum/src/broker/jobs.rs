@@ -39,6 +39,8 @@ pub struct RequestScope {
     pub api_key: i16,
     /// The sender.
     pub client: Arc<Client>,
+    /// The user who is charged for its CPU time.
+    pub user_hash: u64,
     /// The connection on which it arrived.
     pub connection: ConnectionId,
     /// The earliest time at which the request can have arrived, unless the process was paused.
@@ -181,7 +183,7 @@ impl<K: Copy + Ord + Hash, Q: Default> FairQueue<K, Q> {
 /// The party that a job's time is charged to.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Owner {
-    /// The user with this [hash](Client::user_hash).
+    /// The user with this [hash](RequestScope::user_hash).
     User(u64),
     /// A background job, with a number of its own, so that it never pays for an earlier one.
     Background(u64),
@@ -224,7 +226,7 @@ impl JobQueue {
         }
         for job in [self.sole.take(), Some(job)].into_iter().flatten() {
             let (owner, connection) = match &job.request {
-                Some(it) => (Owner::User(it.client.user_hash()), Some(it.connection)),
+                Some(it) => (Owner::User(it.user_hash), Some(it.connection)),
                 None => (Owner::Background(self.ranked.last_ticket), None),
             };
             self.ranked.enqueue(owner).enqueue(connection).push_back(job);
@@ -318,6 +320,7 @@ mod tests {
         Arc::new(RequestScope {
             missing_permissions: MissingPermissions::default(),
             api_key: 0,
+            user_hash: client.user_hash(),
             client,
             connection: ConnectionId::generate(),
             waiting_since: Instant::now(),

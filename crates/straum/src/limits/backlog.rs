@@ -17,27 +17,6 @@ const MAX_BACKLOG_BYTES: usize = 2 * 1024 * 1024;
 /// ones.
 const MAX_EXEMPT_BYTES: usize = 4 * 1024;
 
-/// The number of backlogs over which users are spread by their hash.
-const BACKLOG_COUNT: u64 = 1_024;
-
-/// The backlogs of all users. The requests of a user who has had its share of the broker's thread
-/// wait long, and must not keep out those of others.
-#[derive(Debug)]
-pub struct ProduceBacklogs(Vec<Arc<ProduceBacklog>>);
-
-impl Default for ProduceBacklogs {
-    fn default() -> Self {
-        Self((0..BACKLOG_COUNT).map(|_| Arc::default()).collect())
-    }
-}
-
-impl ProduceBacklogs {
-    /// Returns the backlog of the user with this hash.
-    pub fn for_user(&self, hash: u64) -> &Arc<ProduceBacklog> {
-        &self.0[(hash % BACKLOG_COUNT) as usize]
-    }
-}
-
 /// The total size of a user's `Produce` requests that are waiting for the broker's thread.
 #[derive(Debug, Default)]
 pub struct ProduceBacklog {
@@ -88,6 +67,7 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
+    use crate::limits::per_user::PerUser;
 
     #[test]
     fn small_requests_neither_wait_nor_block_others() {
@@ -100,9 +80,9 @@ mod tests {
 
     #[test]
     fn full_backlog_blocks_only_its_user() {
-        let backlogs = ProduceBacklogs::default();
-        let _full = backlogs.for_user(1).track_request(MAX_BACKLOG_BYTES);
-        let may_read = |user| backlogs.for_user(user).wait_for_capacity(10_000).now_or_never();
+        let backlogs = PerUser::new(ProduceBacklog::default);
+        let _full = backlogs.get(1).track_request(MAX_BACKLOG_BYTES);
+        let may_read = |user| backlogs.get(user).wait_for_capacity(10_000).now_or_never();
         assert_eq!([1, 2].map(may_read), [None, Some(())]);
     }
 

@@ -5,7 +5,7 @@ use std::future::{pending, poll_fn};
 use std::mem::MaybeUninit;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll, Wake, Waker, ready};
 use std::time::Duration;
 use std::{io, iter, mem};
@@ -107,10 +107,13 @@ struct PendingRequest {
     completed: Option<oneshot::Sender<()>>,
 }
 
-/// The queue of in-flight requests from a connection's reader to its writer.
-struct InFlightQueue {
-    /// Boxed, because the channel allocates room for 32 items even if the connection is idle.
-    sender: mpsc::Sender<Box<PendingRequest>>,
+/// The queue of in-flight requests from a connection's reader to its writer. They are boxed, because
+/// the channel allocates room for 32 items even if the connection is idle.
+type InFlightQueue = mpsc::Sender<Box<PendingRequest>>;
+
+/// Who the client is, for the parts of a connection that cannot borrow its [`Session`].
+struct Identity {
+    user_hash: AtomicU64,
     /// Whether the client is another broker.
     is_peer: AtomicBool,
 }
@@ -124,8 +127,8 @@ pub async fn serve(
     (input, output): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
     mut session: Session,
 ) -> Result<(), ConnectionError> {
-    let (sender, in_flight) = mpsc::channel(MAX_IN_FLIGHT);
-    let queue = InFlightQueue { sender, is_peer: false.into() };
+    let (queue, in_flight) = mpsc::channel(MAX_IN_FLIGHT);
+    let identity = &Identity { user_hash: session.user_hash().into(), is_peer: false.into() };
     let idle_bytes =
         if session.client.protocol.has_tls() { TLS_CONNECTION_BYTES } else { CONNECTION_BYTES };
     let account = &server.limits.memory.open_account(session.client.account_name(), idle_bytes);
@@ -138,6 +141,7 @@ pub async fn serve(
             input,
             buffer: BytesMut::new(),
             was_idle: true,
+            identity,
             account,
             history: account.empty_reservation(),
             produce_barrier: None,
@@ -145,14 +149,14 @@ pub async fn serve(
         // The last writes need the peers, which would also take a closed connection for a failure.
         let shutdown = async {
             server.wait_for_shutdown().await;
-            if queue.is_peer.load(Ordering::Relaxed) {
+            if identity.is_peer.load(Ordering::Relaxed) {
                 server.wait_until_left().await;
             }
         };
         let (read, is_disconnected) = tokio::select! {
             read = reader.read_requests(server, &mut session, &queue) => (read, true),
             () = shutdown => (Ok(()), false),
-            () = queue.sender.closed() => (Ok(()), false),
+            () = queue.closed() => (Ok(()), false),
         };
         drop(queue);
         session.producer_history.disconnected.set(()).ok();
@@ -175,8 +179,10 @@ pub async fn serve(
             () = wait_for_writer_stop(writer_stop) => Ok(()),
         }
     };
-    let ((read, _stop_writer), written) =
-        join_with_ordered_polling(pin!(reading), pin!(writing)).await;
+    let (reading, writing) = (pin!(reading), pin!(writing));
+    let both = pin!(join_with_ordered_polling(reading, writing));
+    let user = || identity.user_hash.load(Ordering::Relaxed);
+    let ((read, _stop_writer), written) = server.limits.network_turns.run(user, both).await;
     written.and(read)
 }
 
@@ -268,6 +274,7 @@ struct RequestReader<'a, R> {
     buffer: BytesMut,
     /// Whether the client has had nothing more to send since the last request began.
     was_idle: bool,
+    identity: &'a Identity,
     account: &'a Arc<Account>,
     /// The memory of the connection's producer history.
     history: Reservation,
@@ -314,7 +321,8 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
         server.metrics.record_bytes_received(frame.len() + 4);
         let received_at = Instant::now();
         let dispatched = api::dispatch(&frame, memory, server, session).await?;
-        queue.is_peer.store(session.peer.is_some(), Ordering::Relaxed);
+        self.identity.user_hash.store(session.user_hash(), Ordering::Relaxed);
+        self.identity.is_peer.store(session.peer.is_some(), Ordering::Relaxed);
         if is_unauthenticated {
             session.release_slot_after_auth();
             self.account.set_client(session.client.account_name());
@@ -336,7 +344,7 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
         self.produce_barrier = barrier.or(self.produce_barrier.take());
         let request =
             Box::new(PendingRequest { request, received_at, session_expires_at, completed });
-        Ok(queue.sender.send(request).await.is_ok() && !session.has_failed_authentication())
+        Ok(queue.send(request).await.is_ok() && !session.has_failed_authentication())
     }
 
     /// Reads the next frame on an unauthenticated connection, and reserves its memory. Returns
@@ -425,7 +433,7 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
                     return Ok(None); // The writer has stopped.
                 }
                 let user = session.client.user_hash();
-                server.limits.backlogs.for_user(user).wait_for_capacity(length).await;
+                server.limits.backlogs.get(user).wait_for_capacity(length).await;
             }
             timeout(REQUEST_TIMEOUT, self.reserve_frame(length))
                 .await
@@ -526,7 +534,7 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
 /// Writes the responses in request order. Small responses that are ready together are coalesced
 /// into one write.
 async fn write_responses(
-    server: &ServerState,
+    server: &Arc<ServerState>,
     output: impl AsyncWrite + Unpin,
     mut in_flight: mpsc::Receiver<Box<PendingRequest>>,
     account: &Arc<Account>,
