@@ -177,6 +177,7 @@ struct Ledger {
     overdrawn: Option<usize>,
     overdrawn_at: Instant,
     claim: Option<Claim>,
+    claims_resume_at: Instant,
     reclaimed_at: Instant,
     evictions: u64,
 }
@@ -299,6 +300,7 @@ impl MemoryBudget {
             overdrawn: None,
             overdrawn_at: Instant::now(),
             claim: None,
+            claims_resume_at: Instant::now(),
             reclaimed_at: Instant::now(),
             evictions: 0,
         };
@@ -626,47 +628,56 @@ impl Ledger {
             let (client_bytes, connection_bytes) = self.weights(waiter.connection);
             (client_bytes + waiter.bytes, connection_bytes + waiter.bytes)
         };
-        if let Some(lightest) = self.queue_heads().into_iter().min_by_key(weigh) {
+        let lacking = self.queue_heads().into_iter().filter(|head| self.deficit_bytes(head) > 0);
+        if let Some(lightest) = lacking.min_by_key(weigh) {
             self.evict_for(&lightest, weigh(&lightest), now);
         }
     }
 
-    fn choose_claim(&self, now: Instant) -> Option<Claim> {
-        // Only these release their memory without needing more, and without delay.
-        let is_finishing = |connection: &ConnectionEntry| {
+    /// Returns what a waiter would lack without the [`Claim`].
+    fn deficit_bytes(&self, QueueHead { key, waiter, .. }: &QueueHead) -> usize {
+        self.required_bytes(waiter.connection, key.purpose, waiter.bytes)
+            .saturating_sub(self.capacity_bytes)
+    }
+
+    fn choose_claim(&mut self, now: Instant) -> Option<Claim> {
+        let current = self.claim.filter(|claim| self.waiters.contains_key(&claim.key));
+        if current.is_some_and(|claim| now >= claim.since + PRIORITY_TIMEOUT) {
+            // What it holds back may be what it waits for.
+            self.claims_resume_at = now + PRIORITY_TIMEOUT;
+        }
+        // Heavier clients leave headroom, and can be evicted.
+        let is_light = |connection| self.weights(connection).0 <= self.capacity_bytes / 8;
+        let finishing = self.connections.iter().filter(|(id, connection)| {
             let mut reasons = connection.blocked.iter().map(|(_, it)| it.on);
             connection.bytes > 2 * SMALL_BYTES
+                && is_light(*id)
                 && reasons.all(|on| matches!(on, BlockedOn::Transfer | BlockedOn::Broker))
-        };
-        let finishing = self.connections.iter().filter(|(_, it)| is_finishing(it));
+        });
         let (count, finishing_bytes) =
             finishing.fold((0, 0), |(count, bytes), (_, it)| (count + 1, bytes + it.bytes));
-        let min_bytes = finishing_bytes.checked_div(2 * count)?;
-        let may_claim = |QueueHead { key, waiter, .. }: &QueueHead| {
-            now >= waiter.since + AGING_TIMEOUT
-                && self.weights(waiter.connection).0 <= self.capacity_bytes / 8
-                && self.required_bytes(waiter.connection, key.purpose, waiter.bytes)
-                    <= self.capacity_bytes + finishing_bytes
-        };
-        // A claim that is not met in time moves on: what it holds back may be what it waits for.
-        let current = self.claim.filter(|claim| self.waiters.contains_key(&claim.key));
-        let first_ticket = current
-            .map_or(0, |claim| claim.key.ticket + u64::from(now >= claim.since + PRIORITY_TIMEOUT));
-        let keys = self.queue_heads().into_iter().filter(may_claim).map(|head| head.key);
-        let key = keys.min_by_key(|key| key.ticket.wrapping_sub(first_ticket))?;
-        let since = current.filter(|claim| claim.key == key).map_or(now, |claim| claim.since);
-        Some(Claim { key, since, min_bytes })
+        if now < self.claims_resume_at || finishing_bytes <= self.capacity_bytes / 4 {
+            return None;
+        }
+        let candidates = self.queue_heads().into_iter().filter(|head| {
+            now >= head.waiter.since + AGING_TIMEOUT
+                && is_light(head.waiter.connection)
+                && self.deficit_bytes(head) <= finishing_bytes
+        });
+        let key = candidates.map(|head| head.key).min_by_key(|key| key.ticket)?;
+        let since = current.map_or(now, |claim| claim.since);
+        Some(Claim { key, since, min_bytes: finishing_bytes / count / 2 })
     }
 
     /// Evicts all stalled connections, and as many much heavier ones as a waiter needs.
     fn evict_for(
         &mut self,
-        QueueHead { key, waiter, .. }: &QueueHead,
+        head: &QueueHead,
         (client_bytes, connection_bytes): (usize, usize),
         now: Instant,
     ) {
-        let Waiter { connection: waiting, bytes, since } = *waiter;
-        let mut missing_bytes = self.missing_bytes(waiting, key.purpose, bytes);
+        let Waiter { connection: waiting, bytes, since } = head.waiter;
+        let mut missing_bytes = self.deficit_bytes(head);
         let least_bytes = self.stuck_waiters().map(|waiter| waiter.bytes).min().unwrap_or(0);
         let stuck: HashSet<_> = self.stuck_waiters().map(|waiter| waiter.connection).collect();
         // An overdraft makes its connection the heaviest. It needs time to use it.
@@ -1174,6 +1185,16 @@ mod tests {
             produced = timeout(GROWTH_TIMEOUT / 2, produce) => produced.unwrap(),
         }
         assert_eq!(budget.usage().evictions, 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn two_clients_cannot_have_free_memory_set_aside() {
+        let budget = MemoryBudget::new(64 * MB, PinnedMemory::default());
+        let _held = fill(&budget, "holder", 100_000);
+        let request = connect(&budget, "claimant").empty_reservation();
+        let mut growth = pin!(request.grow(30 * MB));
+        assert!(timeout(2 * PRIORITY_TIMEOUT / 3, &mut growth).await.is_err());
+        assert!(connect(&budget, "bystander").reserve(MB).now_or_never().is_some());
     }
 
     #[tokio::test(start_paused = true)]
