@@ -29,8 +29,8 @@ async fn main() {
     let fetches_old_records = request == "fetch old records";
     let segment_bytes = if fetches_old_records { SMALL_SEGMENT_BYTES } else { SEGMENT_BYTES };
     let (mut server, _broker_exit) = open_broker(Path::new(dir), segment_bytes);
-    // Every poll is long under Valgrind.
-    Arc::get_mut(&mut server).unwrap().limits.network_turns.max_short_poll = Duration::MAX;
+    // The count must not depend on how slow Valgrind is.
+    Arc::get_mut(&mut server).unwrap().limits.network_turns.length = Duration::MAX;
     let mut client = Client::new(&server);
     client.create_topic("t", 2, &[]).await;
     // A typical batch size for Kafka producers.

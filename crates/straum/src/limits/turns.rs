@@ -1,12 +1,13 @@
 //! Shares an async runtime among users. Tokio serves tasks in FIFO order, so a user with a thousand
-//! busy connections would otherwise put a thousand long polls ahead of each step of another's request.
+//! busy connections would otherwise put a thousand tasks ahead of each step of another's request.
 //!
-//! Each user has one turn per core. A long poll uses up a turn until the runtime has checked for
-//! I/O. While a user has none left, its tasks wait for one outside the runtime's queue.
+//! Each user has one turn per core. Running uses them up, and they return once the runtime has
+//! checked for I/O. While a user has none left, its tasks wait outside the runtime's queue.
 
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::ready;
 use std::thread::available_parallelism;
 use std::time::Duration;
@@ -17,21 +18,24 @@ use tokio::time::Instant;
 
 use crate::limits::per_user::PerUser;
 
-/// A thousand such polls are a tolerable delay, and the cost of a turn is small beside one.
-const MAX_SHORT_POLL: Duration = Duration::from_micros(250);
+/// Long enough that the cost of a turn is negligible.
+const TURN_LENGTH: Duration = Duration::from_millis(1);
 
 /// The turns of all users on one runtime.
 #[derive(Debug)]
 pub struct Turns {
     free: PerUser<Semaphore>,
-    /// A poll that takes longer than this uses up a turn.
-    pub max_short_poll: Duration,
+    /// The time that each user's tasks have run since it last used up a turn.
+    unpaid_ns: PerUser<AtomicU64>,
+    /// The running time that uses up a turn.
+    pub length: Duration,
 }
 
 impl Default for Turns {
     fn default() -> Self {
         let cores = available_parallelism().map_or(1, usize::from);
-        Self { free: PerUser::new(|| Semaphore::new(cores)), max_short_poll: MAX_SHORT_POLL }
+        let free = PerUser::new(|| Semaphore::new(cores));
+        Self { free, unpaid_ns: PerUser::new(AtomicU64::default), length: TURN_LENGTH }
     }
 }
 
@@ -44,7 +48,8 @@ impl Turns {
     ) -> impl Future<Output = T> {
         let mut waiting = None;
         poll_fn(move |task| {
-            let turns = self.free.get(user());
+            let user = user();
+            let (turns, unpaid_ns) = (self.free.get(user), self.unpaid_ns.get(user));
             let mut turn = None;
             if waiting.is_some() || turns.available_permits() == 0 {
                 let acquire = || Box::pin(Arc::clone(turns).acquire_owned());
@@ -53,9 +58,12 @@ impl Turns {
             }
             let started_at = Instant::now();
             let polled = future.as_mut().poll(task);
-            if started_at.elapsed() > self.max_short_poll
+            let elapsed_ns = u64::try_from(started_at.elapsed().as_nanos()).unwrap_or(0);
+            let total_ns = unpaid_ns.fetch_add(elapsed_ns, Ordering::Relaxed) + elapsed_ns;
+            if Duration::from_nanos(total_ns) >= self.length
                 && let Some(turn) = turn.or_else(|| Arc::clone(turns).try_acquire_owned().ok())
             {
+                unpaid_ns.store(0, Ordering::Relaxed);
                 // In a task of its own, because any wakeup of this one would end the yield early.
                 tokio::spawn(tokio::task::yield_now().map(|()| drop(turn)));
             }
@@ -92,12 +100,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn users_with_long_polls_take_turns() {
-        assert_eq!(order_of("aaaaaab", 2 * MAX_SHORT_POLL).await, "aabaaaa");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn short_polls_keep_their_order() {
-        assert_eq!(order_of("aaaaaab", MAX_SHORT_POLL).await, "aaaaaab");
+    async fn user_is_overtaken_once_its_tasks_have_used_up_its_turns() {
+        for (tasks_per_turn, order) in [(1, "aabaaaa"), (2, "aaaabaa"), (4, "aaaaaab")] {
+            assert_eq!(order_of("aaaaaab", TURN_LENGTH / tasks_per_turn).await, order);
+        }
     }
 }
