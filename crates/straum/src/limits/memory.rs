@@ -44,7 +44,7 @@ pub const TLS_CONNECTION_BYTES: usize = 16 * 1024;
 /// The budget thereby also limits the number of such threads.
 pub const READ_THREAD_BYTES: usize = 1024 * 1024;
 
-/// A connection that holds less than this, in bytes, is evicted only if its memory is needed.
+/// A connection that holds less than this, in bytes, is not evicted for waiting long.
 const SMALL_BYTES: usize = 16 * 1024;
 
 /// A connection has stalled if it transfers less than [`PROGRESS_BYTES`] in this time.
@@ -714,9 +714,8 @@ impl Ledger {
                             && weights.1 > SMALL_BYTES;
                     }
                     BlockedOn::Transfer => {
-                        let has_stalled = now >= blocked.progress_at + STALL_TIMEOUT;
-                        has_stalled && weights.1 > SMALL_BYTES
-                            || (has_stalled || is_heavier) && missing_bytes > 0
+                        now >= blocked.progress_at + STALL_TIMEOUT
+                            || is_heavier && missing_bytes > 0
                     }
                     BlockedOn::LongPoll => is_overdue && weights.1 > SMALL_BYTES,
                     BlockedOn::Client => {
