@@ -169,6 +169,18 @@ impl State {
         EntryEffects::encode(self.last_version, log_ends, out);
     }
 
+    /// Returns the highest version of a register, a staged offset or an acquisition lock.
+    pub(crate) fn max_version_in_use(&self) -> RegisterVersion {
+        let registers = self.registers.range(..).map(|(_, register)| register.version);
+        let staged = self.staged.values().flatten().map(|(version, _)| *version);
+        let runs = self.shares.range(..).flat_map(|(_, share)| share.runs());
+        let locks = runs.filter_map(|run| match &run.state {
+            shares::RecordState::Acquired(lock) => Some(lock.id),
+            _ => None,
+        });
+        registers.chain(staged).chain(locks).max().unwrap_or(0)
+    }
+
     /// Returns whether all conditions of a write batch hold.
     pub(crate) fn satisfies_conditions(&self, conditions: &[Condition]) -> bool {
         conditions.iter().all(|Condition { register, version }| {

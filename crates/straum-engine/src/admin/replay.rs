@@ -715,9 +715,7 @@ impl<'a> Replay<'a> {
         }
         self.restore_remaining_prefixes();
         self.forget_undecided_transactions();
-        let versions = self.state.registers.iter_from(Box::default());
-        let newest = versions.map(|(_, register)| register.version).max().unwrap_or(0);
-        self.state.last_version = self.state.last_version.max(newest);
+        self.state.last_version = self.state.last_version.max(self.state.max_version_in_use());
         if self.is_degraded {
             self.delete_session_registers();
         }

@@ -524,9 +524,7 @@ impl<'a> Catalog<'a> {
             let is_salvaged = self.salvaged.contains(&id);
             if is_salvaged {
                 state.logs.next_id = self.unused_log_id(&state);
-                let registers = state.registers.iter_from(Box::default());
-                state.last_version =
-                    registers.map(|(_, register)| register.version).max().unwrap_or(0);
+                state.last_version = state.max_version_in_use();
             }
             let mut replay = Replay::new(format, state, sorted.end());
             (replay.has_checksum, replay.has_last_version) = (!is_salvaged, !is_salvaged);

@@ -1801,9 +1801,34 @@ fn corrupt_trailer_loses_nothing_although_no_register_has_the_last_version() {
     }
 }
 
+/// A lock expires only once the last version has reached its id.
+#[test]
+fn corrupt_trailer_does_not_take_the_last_version_below_a_lock() {
+    let (location, mut journal, _) = populate(false, 1, 0);
+    let (log, mut buffer) = (&topic_log(1, 0), Vec::new());
+    let share = |action| Command::Share(ShareCommand { group: "g", log, action });
+    let rules = DeliveryRules { delivery_limit: 5, has_dead_letter_queue: false, max_in_flight: 9 };
+    let ranges = ShareRanges::encode(&[(0..1, Transition::Acquire(0))], &mut buffer);
+    let acquire = share(ShareAction::Update { member: "m", session: 1, rules, budget: 99, ranges });
+    journal.append(log, b"p0 LOST");
+    journal.write(&[Command::SetRegister { name: "deleted", value: None }; 20]); // These take versions.
+    journal.write(&[share(ShareAction::Seek { offset: 0, if_absent: true }), acquire]);
+    let lock_id = journal.engine().last_version();
+    journal.shut_down();
+    drop(journal);
+    let sorted = destroy(&location, ".wal", b"LOST");
+    repair(&sorted); // Leaves no entry after the snapshot.
+    let corrupt = with_corrupt_trailer(&sorted, 1);
+
+    repair(&corrupt);
+
+    assert!(corrupt.start(false).unwrap().engine().last_version() >= lock_id);
+}
+
 /// Flips a bit of the newest segment of a directory.
 fn with_corrupt_trailer(location: &Location, from_end: usize) -> Location {
     let mut files = location.files();
+    files.retain(|name, _| !name.starts_with("quarantine"));
     let (_, newest) = files.iter_mut().rfind(|(name, _)| name.contains(".sorted")).unwrap();
     *newest.iter_mut().nth_back(from_end - 1).unwrap() ^= 1;
     Location::new(false, &files)
