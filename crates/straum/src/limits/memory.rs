@@ -173,7 +173,7 @@ struct Ledger {
     /// Whether the next waiter is taken from the end of its queue. Taking turns keeps a new request
     /// from waiting until a whole queue of stalling ones has been evicted.
     serves_newest: bool,
-    /// The connection that was last served from the headroom, until it releases memory.
+    /// The connection that was last served from the headroom, until it releases memory or stalls.
     overdrawn: Option<usize>,
     overdrawn_at: Instant,
     claim: Option<Claim>,
@@ -195,8 +195,6 @@ struct ConnectionEntry {
     idle_bytes: usize,
     /// The memory of its requests.
     bytes: usize,
-    /// The part of `bytes` that was reserved to receive requests.
-    received_bytes: usize,
     /// The [`Blocked`] guards of its reader and its writer.
     blocked: Slab<BlockedEntry>,
     signals: Arc<Signals>,
@@ -394,7 +392,6 @@ impl MemoryBudget {
             idle_bytes,
             bytes: 0,
             blocked: Slab::new(),
-            received_bytes: 0,
             signals: Arc::clone(&signals),
             is_evicted: false,
         });
@@ -499,7 +496,6 @@ impl Ledger {
     fn charge(&mut self, connection: usize, purpose: Purpose, bytes: usize) {
         let connection = &mut self.connections[connection];
         if purpose == Purpose::Receive {
-            connection.received_bytes += bytes;
             self.received_bytes += bytes;
         }
         connection.bytes += bytes;
@@ -507,11 +503,9 @@ impl Ledger {
         self.used_bytes += bytes;
     }
 
-    fn release(&mut self, id: usize, bytes: usize) {
+    fn release(&mut self, id: usize, bytes: usize, received_bytes: usize) {
         let connection = &mut self.connections[id];
         connection.bytes -= bytes;
-        let received_bytes = connection.received_bytes.saturating_sub(connection.bytes);
-        connection.received_bytes -= received_bytes;
         self.received_bytes -= received_bytes;
         self.clients[connection.client].bytes -= bytes;
         self.used_bytes -= bytes;
@@ -613,7 +607,9 @@ impl Ledger {
         // New requests would only add to the memory that those in progress are waiting for.
         let excludes_new =
             starving().any(|(key, it)| key.purpose == Purpose::Continue && has_priority(it));
-        if starving().any(|(_, waiter)| Some(waiter.connection) == self.overdrawn) {
+        if now >= self.overdrawn_at + STALL_TIMEOUT
+            || starving().any(|(_, waiter)| Some(waiter.connection) == self.overdrawn)
+        {
             self.overdrawn = None;
         }
         let candidates = self.all_waiters().filter(|(key, waiter)| {
@@ -784,7 +780,7 @@ impl Account {
 
     /// Returns an empty reservation.
     pub fn empty_reservation(self: &Arc<Self>) -> Reservation {
-        Reservation { account: Arc::clone(self), bytes: AtomicUsize::new(0) }
+        Reservation { account: Arc::clone(self), bytes: 0.into(), received_bytes: 0.into() }
     }
 
     /// Reserves memory for optional work, unless memory is scarce.
@@ -857,6 +853,8 @@ impl Drop for Blocked<'_> {
 pub struct Reservation {
     account: Arc<Account>,
     bytes: AtomicUsize,
+    /// The part of `bytes` that was reserved to receive the request.
+    received_bytes: AtomicUsize,
 }
 
 impl Reservation {
@@ -893,14 +891,21 @@ impl Reservation {
     }
 
     /// Like [`grow`](Self::grow), for a request that may have to wait behind others on its
-    /// connection. It must not take the memory that those need in order to finish.
+    /// connection. For five seconds, it leaves the memory that those need in order to finish.
     ///
     /// # Errors
-    /// Fails if no request may have that much.
+    /// The same as [`grow`](Self::grow).
     pub async fn grow_out_of_turn(&self, bytes: usize) -> Result<(), ReserveError> {
         let is_behind = bytes > SMALL_BYTES / 4
             && self.account.budget.lock().weights(self.account.id).1 > self.bytes() + SMALL_BYTES;
-        self.acquire(if is_behind { Purpose::Receive } else { Purpose::Continue }, bytes).await
+        let total_bytes = self.bytes() + bytes;
+        if is_behind {
+            Box::pin(timeout(PRIORITY_TIMEOUT, self.acquire(Purpose::Receive, bytes)))
+                .await
+                .unwrap_or(Ok(()))?;
+        }
+        // It holds its frame, so it must eventually wait where deadlocks are detected.
+        self.grow(total_bytes.saturating_sub(self.bytes())).await
     }
 
     /// Reserves `bytes` more if that is possible at once.
@@ -915,7 +920,16 @@ impl Reservation {
         if bytes > previous {
             self.account.budget.lock().charge(self.account.id, Purpose::Continue, bytes - previous);
         } else if bytes < previous {
-            self.account.budget.lock().release(self.account.id, previous - bytes);
+            let received_bytes =
+                self.received_bytes.fetch_min(bytes, Ordering::Relaxed).saturating_sub(bytes);
+            self.account.budget.lock().release(self.account.id, previous - bytes, received_bytes);
+        }
+    }
+
+    fn record_charge(&self, purpose: Purpose, bytes: usize) {
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        if purpose == Purpose::Receive {
+            self.received_bytes.fetch_add(bytes, Ordering::Relaxed);
         }
     }
 
@@ -924,7 +938,7 @@ impl Reservation {
             || bytes <= self.max_growth_bytes()
                 && self.account.budget.lock().try_charge(self.account.id, purpose, bytes);
         if is_reserved {
-            self.bytes.fetch_add(bytes, Ordering::Relaxed);
+            self.record_charge(purpose, bytes);
         }
         is_reserved
     }
@@ -989,7 +1003,7 @@ struct Queued<'a> {
 impl Drop for Queued<'_> {
     fn drop(&mut self) {
         if self.reservation.account.budget.lock().waiters.remove(&self.key).is_none() {
-            self.reservation.bytes.fetch_add(self.bytes, Ordering::Relaxed);
+            self.reservation.record_charge(self.key.purpose, self.bytes);
         }
     }
 }
@@ -1378,6 +1392,42 @@ mod tests {
         };
         let queued: Vec<_> = std::iter::from_fn(queue_next).collect();
         assert!(queued.len() > 30 && first.try_grow(8 * MB));
+    }
+
+    #[tokio::test]
+    async fn memory_that_outlives_a_request_does_not_close_admission() {
+        let budget = MemoryBudget::new(64 * MB, PinnedMemory::default());
+        let open_session = |host: usize| {
+            let request = connect(&budget, &host.to_string()).reserve(MB).now_or_never()?.ok()?;
+            let session = request.account.empty_reservation();
+            session.resize(MB);
+            Some(session)
+        };
+        assert!((0..56).map(open_session).collect::<Option<Vec<_>>>().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn parked_request_does_not_keep_the_overdraft() {
+        let budget = MemoryBudget::new(64 * MB, PinnedMemory::default());
+        let _held = fill(&budget, "a", MB);
+        let _parked = connect(&budget, "a").reserve(MB).await.unwrap();
+        assert!(timeout(2 * STALL_TIMEOUT, connect(&budget, "a").reserve(MB)).await.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn deadlock_of_pipelined_requests_is_broken() {
+        let budget = MemoryBudget::new(64 * MB, PinnedMemory::default());
+        let finish = |held: Reservation| async move {
+            let earlier = held.account.empty_reservation();
+            earlier.resize(2 * SMALL_BYTES);
+            tokio::select! {
+                grown = held.grow_out_of_turn(9 * MB) => grown.unwrap(),
+                () = held.account.evicted() => {}
+            }
+        };
+        let all =
+            futures_util::future::join_all(hold(&budget, "a", 6, 10 * MB).into_iter().map(finish));
+        timeout(GROWTH_TIMEOUT, all).await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
