@@ -484,11 +484,9 @@ impl<'a> Exchange<'a> {
         (self.response.lock_duration_ms, self.should_retry) =
             (group.settings.lock_duration_ms, false);
         let mut candidates = VecDeque::new();
+        let authorized = authorizer.authorize_group(&group.id);
         for id in self.partitions.clone() {
-            match authorizer
-                .authorize_group(&group.id)
-                .and_then(|()| find_partition(&authorizer, id))
-            {
+            match authorized.and_then(|()| find_partition(&authorizer, id)) {
                 Ok((_, log)) => {
                     let accepted = self.acknowledgements.get(&id);
                     let accepted =

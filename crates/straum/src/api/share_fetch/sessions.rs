@@ -6,7 +6,8 @@ use std::mem;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
-use futures_util::future::join_all;
+use futures_util::FutureExt;
+use futures_util::future::{join_all, maybe_done};
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::protocol::StrBytes;
 use straum_engine::{Command, LockSelector, ShareAction, ShareCommand, WriteBatch, partition_log};
@@ -17,7 +18,9 @@ use uuid::Uuid;
 use crate::api::call::ApiCall;
 use crate::broker::Broker;
 use crate::broker::handle::BrokerHandle;
+use crate::convert::lossless_cast;
 use crate::limits::memory::Reservation;
+use crate::limits::per_user::PerUser;
 use crate::metrics::{Metrics, ShareEvent};
 use crate::protocol::share::{PartitionId, ShareRequest};
 use crate::shares::{count_releases, delivery_rules};
@@ -41,6 +44,11 @@ const MAX_SESSIONS_PER_CONNECTION: usize = 8;
 /// The number of partitions whose locks one write releases.
 const MAX_RELEASES_PER_WRITE: usize = 100;
 
+/// The size of a user's releases in flight, and the cost of one without its group id, in bytes.
+/// Those of closed connections belong to no request, so the broker's thread runs them first.
+const MAX_RELEASING_BYTES: usize = 4 << 20;
+const RELEASE_BYTES: usize = 256;
+
 /// A group id and a member id.
 type SessionKey = (StrBytes, StrBytes);
 
@@ -55,6 +63,8 @@ pub(in crate::api) struct ShareSessions {
     /// A quarter of the clients' share, in bytes. A session's memory is never reclaimed, so without
     /// this limit, idle connections could starve all requests.
     memory: Arc<Semaphore>,
+    /// [`MAX_RELEASING_BYTES`] permits.
+    releasing: PerUser<Semaphore>,
     broker: BrokerHandle,
     metrics: Metrics,
 }
@@ -64,6 +74,7 @@ pub(super) struct ShareSession {
     /// Random, since it must differ from that of any session on any broker.
     pub(super) id: u64,
     key: SessionKey,
+    user_hash: u64,
     state: Mutex<SessionState>,
     _unreleased: watch::Receiver<()>,
 }
@@ -115,7 +126,8 @@ impl ShareSessions {
     pub(in crate::api) fn new(broker: BrokerHandle, metrics: Metrics) -> Arc<Self> {
         let (sessions, opened_count, unreleased) = Default::default();
         let memory = Arc::new(Semaphore::new(broker.memory().clients_bytes / 4));
-        Arc::new(Self { sessions, opened_count, unreleased, memory, broker, metrics })
+        let releasing = PerUser::new(|| Semaphore::new(MAX_RELEASING_BYTES));
+        Arc::new(Self { sessions, opened_count, unreleased, memory, releasing, broker, metrics })
     }
 
     /// Makes a session's reservation cover `bytes`. Returns whether there is memory for that.
@@ -157,7 +169,7 @@ impl ShareSessions {
             INITIAL_EPOCH if request.acknowledgements().next().is_some() => {
                 Err(ResponseError::InvalidRequest)
             }
-            INITIAL_EPOCH => self.open(&call.context.producer_history.shares, key, max_sessions),
+            INITIAL_EPOCH => self.open(call, key, max_sessions),
             _ => lock(&self.sessions).get(&key).cloned().ok_or(ResponseError::ShareSessionNotFound),
         }?;
         let mut state = lock(&session.state);
@@ -176,10 +188,11 @@ impl ShareSessions {
     /// connection. One of another connection is closed.
     fn open(
         self: &Arc<Self>,
-        connection: &ShareConnection,
+        call: &ApiCall,
         key: SessionKey,
         max_sessions: usize,
     ) -> Result<Arc<ShareSession>, ResponseError> {
+        let connection = &call.context.producer_history.shares;
         connection.registry.get_or_init(|| Arc::clone(self));
         let mut opened = lock(&connection.opened);
         opened.retain(|session| session.upgrade().is_some_and(|it| !lock(&it.state).is_closed));
@@ -198,6 +211,7 @@ impl ShareSessions {
         let session = Arc::new(ShareSession {
             id: high ^ low,
             key: key.clone(),
+            user_hash: call.scope.user_hash,
             state,
             _unreleased: self.unreleased.subscribe(),
         });
@@ -234,14 +248,24 @@ impl ShareSessions {
         let held: Vec<_> = held.map(|(id, _)| id).collect();
         let writes = held.chunks(MAX_RELEASES_PER_WRITE).map(|partitions| {
             let (session, partitions) = (Arc::clone(session), partitions.to_vec());
-            self.broker.propose_with(move |broker| (session.build_release(broker, &partitions), ()))
+            let (broker, releasing) =
+                (self.broker.clone(), Arc::clone(self.releasing.get(session.user_hash)));
+            let bytes = partitions.len() * (RELEASE_BYTES + session.key.0.len());
+            let metrics = self.metrics.clone();
+            async move {
+                let _permit =
+                    releasing.acquire_many(lossless_cast(bytes.min(MAX_RELEASING_BYTES))).await;
+                let build = move |broker: &_| (session.build_release(broker, &partitions), ());
+                if let Ok(((), Ok(outcomes))) = broker.propose_with(build).await {
+                    count_releases(&metrics, ShareEvent::Released, &outcomes);
+                }
+            }
         });
-        let (writes, metrics) = (join_all(writes), self.metrics.clone());
+        let mut writes = Box::pin(maybe_done(join_all(writes)));
+        writes.as_mut().now_or_never(); // They precede the first fetch of a successor.
         let session = Arc::clone(session);
         async move {
-            for outcomes in writes.await.into_iter().flatten().flat_map(|((), result)| result) {
-                count_releases(&metrics, ShareEvent::Released, &outcomes);
-            }
+            writes.await;
             drop((session, memory));
         }
     }
