@@ -121,6 +121,12 @@ pub enum PostgresError {
     /// The role lacks this privilege.
     #[error("the role needs {0}; grant that, or connect as the schema's owner")]
     Privilege(String),
+    /// The role cannot see the statements of its backends, or cannot terminate them.
+    #[error(
+        "the role cannot find its own backends, so one that a failed broker leaves could block all \
+         writes; set track_activities = on, and do not switch to another role at login"
+    )]
+    HiddenBackends,
     /// The server did not accept a connection in time.
     #[error("no connection within {0:?}")]
     ConnectTimeout(Duration),
@@ -207,7 +213,17 @@ impl PostgresError {
     fn suggests_failover(&self, lane: Lane) -> bool {
         // One corrupt object must not make appends reconnect whenever a consumer asks for it.
         let is_object = matches!(lane, Lane::ReadObject | Lane::WriteObject);
-        matches!(self, Self::Timeout(_) | Self::Warning(_)) || self.is_server_fault() && !is_object
+        matches!(self, Self::Timeout(_) | Self::Warning(_))
+            || (self.is_server_fault() || self.is_interruption()) && !is_object
+    }
+
+    /// Returns whether the connection was closed, or something else may have timed out first: a
+    /// pooler (SQLSTATE class 08), a lock (55) or the statement (57).
+    fn is_interruption(&self) -> bool {
+        let Self::Client(error) = self else { return false };
+        error.code().is_none_or(|state| {
+            ["08", "55", "57"].iter().any(|class| state.code().starts_with(class))
+        })
     }
 
     /// Returns whether the server is out of resources (SQLSTATE classes 53 and 54), has an I/O

@@ -88,7 +88,8 @@ impl Database {
     /// cluster if `is_empty`.
     ///
     /// # Errors
-    /// Returns [`PostgresError::Privilege`] if it may not, or the error of a statement.
+    /// Returns [`PostgresError::Privilege`] or [`PostgresError::HiddenBackends`] if it may not, or
+    /// the error of a statement.
     pub async fn check_privileges(&self, is_empty: bool) -> Result<(), PostgresError> {
         let statement = "
             SELECT 'CREATE on the database, or a schema named ' || $1 || ' that the role owns'
@@ -107,7 +108,18 @@ impl Database {
         let values = [(&schema as _, Type::TEXT), (&is_empty as _, Type::BOOL)];
         match self.query(Lane::Maintenance, statement, &values).await?.first() {
             Some(missing) => Err(PostgresError::Privilege(missing.try_get(0)?)),
-            None => Ok(()),
+            None => self.check_backends_are_visible().await,
         }
+    }
+
+    /// Checks that abandoned backends can be found and terminated (rule 6).
+    async fn check_backends_are_visible(&self) -> Result<(), PostgresError> {
+        let statement = "
+            SELECT WHERE current_setting('track_activities')::boolean AND (
+                pg_has_role(session_user, 'USAGE')
+                OR pg_has_role('pg_read_all_stats', 'USAGE') AND pg_has_role('pg_signal_backend', 'USAGE')
+            )";
+        let rows = self.query(Lane::Maintenance, statement, &[]).await?;
+        if rows.is_empty() { Err(PostgresError::HiddenBackends) } else { Ok(()) }
     }
 }

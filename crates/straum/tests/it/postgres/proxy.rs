@@ -26,6 +26,8 @@ pub(super) enum Fault {
     HoldSync,
     /// Closes the connection after the commit, once.
     LoseResponse,
+    /// Closes the connection instead of relaying the statement.
+    Disconnect,
 }
 
 #[derive(Default)]
@@ -144,6 +146,7 @@ async fn relay(client: TcpStream, state: watch::Sender<State>, edits: Edits) -> 
         let held_from = match fault {
             Some(Fault::HoldRequest) => 0,
             Some(Fault::HoldSync) => request.len() - SYNC_BYTES,
+            Some(Fault::Disconnect) => return Ok(()),
             _ => request.len(),
         };
         server.write_all(&request[..held_from]).await.ok();

@@ -34,6 +34,7 @@ scenarios! {
     restarted_primary_is_not_believed: lose_unconfirmed_commit(Interruption::Restart, ALL_RULES);
     deposed_primary_is_not_believed: depose_primary(ALL_RULES);
     deposed_primary_that_cancels_commits_is_left: cancel_on_deposed_primary();
+    deposed_primary_that_closes_connections_is_left: disconnect_on_deposed_primary();
     lagging_standby_halts_the_cluster_until_a_repair: promote_lagging_standby(ALL_RULES);
     old_primary_with_a_second_standby_halts_the_cluster: split_brain();
     fork_under_an_append_halts_the_broker: fork_under_append(ALL_RULES);
@@ -235,6 +236,19 @@ async fn cancel_on_deposed_primary() {
         () = cancel => {}
         () = fail_over => {}
     }
+    assert!(standby.has_entry("after").await);
+}
+
+/// No statement times out, since a pooler closes its connection before.
+async fn disconnect_on_deposed_primary() {
+    let (primary, standby) = Server::pair().await;
+    let proxy = Proxy::start(&primary, ALL_RULES).await;
+    let broker = Broker::start(&[&url(&[proxy.port, standby.port])]).await;
+    broker.produce("before").await;
+    proxy.inject("\"straum\".append(", Fault::Disconnect);
+    primary.set("synchronous_standby_names", "").await; // Reads would time out.
+    standby.promote().await;
+    broker.produce("after").await;
     assert!(standby.has_entry("after").await);
 }
 

@@ -92,6 +92,19 @@ fn attempts_to_start_without_the_standby_leave_no_backends_behind() {
 }
 
 #[test]
+fn role_that_cannot_find_its_backends_is_rejected() {
+    run(async {
+        let server = Server::primary().await;
+        for (role, setting) in [("a", "role = straum"), ("b", "track_activities = off")] {
+            server.sql(&format!("CREATE ROLE {role} LOGIN IN ROLE straum")).await;
+            server.sql(&format!("ALTER ROLE {role} SET {setting}")).await;
+            let url = server.url().replace("straum@", &format!("{role}@"));
+            Broker::assert_rejected(&[&url], "cannot find its own backends").await;
+        }
+    });
+}
+
+#[test]
 fn broker_starts_over_if_the_database_stalls_during_the_start() {
     run(async {
         let server = Server::primary().await;
