@@ -370,7 +370,7 @@ impl<'a> Exchange<'a> {
         }
         let served = self.serve(limits).await;
         if self.request.epoch == FINAL_EPOCH {
-            call.server.share_sessions.close(&self.session).await;
+            tokio::spawn(call.server.share_sessions.close(&self.session)).await.ok(); // Outlives the connection.
         }
         let response = served.and_then(|()| encode(call, &self.response));
         if let Some(quota) = &self.quota {
@@ -484,9 +484,9 @@ impl<'a> Exchange<'a> {
         (self.response.lock_duration_ms, self.should_retry) =
             (group.settings.lock_duration_ms, false);
         let mut candidates = VecDeque::new();
-        let authorized = authorizer.authorize_group(&group.id);
+        let group_access = authorizer.authorize_group(&group.id);
         for id in self.partitions.clone() {
-            match authorized.and_then(|()| find_partition(&authorizer, id)) {
+            match group_access.and_then(|()| find_partition(&authorizer, id)) {
                 Ok((_, log)) => {
                     let accepted = self.acknowledgements.get(&id);
                     let accepted =

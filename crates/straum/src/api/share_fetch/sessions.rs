@@ -262,7 +262,8 @@ impl ShareSessions {
             }
         });
         let mut writes = Box::pin(maybe_done(join_all(writes)));
-        writes.as_mut().now_or_never(); // They precede the first fetch of a successor.
+        // Unless the user is at its limit, they are queued before the first fetch of a successor.
+        tokio::task::unconstrained(writes.as_mut()).now_or_never();
         let session = Arc::clone(session);
         async move {
             writes.await;
