@@ -455,6 +455,7 @@ impl Database {
             let reused =
                 slot.take_if(|session| session.unconfirmed == unconfirmed && session.is_open());
             *slot = None;
+            let is_new = reused.is_none();
             let mut session = match reused {
                 Some(session) => session,
                 None => self.connect(&statement).await?,
@@ -469,7 +470,11 @@ impl Database {
             };
             let result = timeout(limit, complete(messages, request)).await;
             let result = result.unwrap_or(Err(PostgresError::Timeout(limit)));
-            if result.as_ref().is_err_and(|error| error.suggests_failover(lane)) {
+            // A healthy primary also loses an old connection now and then.
+            if let Err(error) = &result
+                && error.suggests_failover(lane)
+                && (is_new || !error.is_interruption())
+            {
                 // A deposed primary accepts connections, but never confirms a commit.
                 self.preferred_host.store(session.host + 1, Ordering::Relaxed);
                 self.unconfirmed.fetch_add(1, Ordering::Relaxed);
