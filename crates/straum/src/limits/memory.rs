@@ -44,7 +44,7 @@ pub const TLS_CONNECTION_BYTES: usize = 16 * 1024;
 /// The budget thereby also limits the number of such threads.
 pub const READ_THREAD_BYTES: usize = 1024 * 1024;
 
-/// A connection that holds less than this, in bytes, is not evicted for waiting long.
+/// A connection that holds less than this, in bytes, may keep it during a long poll or while idle.
 const SMALL_BYTES: usize = 16 * 1024;
 
 /// A connection has stalled if it transfers less than [`PROGRESS_BYTES`] in this time.
@@ -173,7 +173,7 @@ struct Ledger {
     /// Whether the next waiter is taken from the end of its queue. Taking turns keeps a new request
     /// from waiting until a whole queue of stalling ones has been evicted.
     serves_newest: bool,
-    /// The connection that was last served from the headroom, until it releases memory or stalls.
+    /// The connection that was last served from the headroom, until it releases memory or idles.
     overdrawn: Option<usize>,
     overdrawn_at: Instant,
     claim: Option<Claim>,
@@ -607,7 +607,10 @@ impl Ledger {
         // New requests would only add to the memory that those in progress are waiting for.
         let excludes_new =
             starving().any(|(key, it)| key.purpose == Purpose::Continue && has_priority(it));
-        if now >= self.overdrawn_at + STALL_TIMEOUT
+        let holder = self.overdrawn.and_then(|id| self.connections.get(id));
+        let mut reasons = holder.iter().flat_map(|it| &it.blocked).map(|(_, it)| it.on);
+        if reasons.any(|on| matches!(on, BlockedOn::LongPoll | BlockedOn::Client))
+            && now >= self.overdrawn_at + STALL_TIMEOUT
             || starving().any(|(_, waiter)| Some(waiter.connection) == self.overdrawn)
         {
             self.overdrawn = None;
@@ -1410,7 +1413,8 @@ mod tests {
     async fn parked_request_does_not_keep_the_overdraft() {
         let budget = MemoryBudget::new(64 * MB, PinnedMemory::default());
         let _held = fill(&budget, "a", MB);
-        let _parked = connect(&budget, "a").reserve(MB).await.unwrap();
+        let parked = connect(&budget, "a").reserve(MB).await.unwrap();
+        let _polling = parked.account.blocked(BlockedOn::LongPoll);
         assert!(timeout(2 * STALL_TIMEOUT, connect(&budget, "a").reserve(MB)).await.is_ok());
     }
 
