@@ -381,7 +381,7 @@ async fn start_request(
     if let Some(position) = shape.tagged_fields_at {
         call.body = [&call.body[..position], &[0]].concat().into();
     }
-    scope.memory.grow_out_of_turn(api.decoding_memory_bytes(shape)).await?;
+    scope.memory.grow_to_decode(api.decoding_memory_bytes(shape)).await?;
     call.expect_elements(shape.elements + call.body.len() / in_flight::BYTES_PER_ELEMENT);
     Ok(Some(match api.key {
         ApiKey::SaslHandshake => sasl_handshake::handle(&call, session)?,

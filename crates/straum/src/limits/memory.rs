@@ -8,6 +8,7 @@
 //!   heaviest client therefore waits first, and light ones still find memory.
 //! - **Admission.** A request is received only if one of those in progress could still grow, were
 //!   all the others to keep what they were received with (as in Dijkstra's banker's algorithm).
+//!   Decoding a large request likewise leaves room for those that are already decoded.
 //! - **Aging.** Many light clients leave no headroom. Memory is therefore set aside for the oldest
 //!   request of a light client, if the requests in progress will release enough.
 //! - **Eviction.** While a request waits, a connection that holds memory at its client's pace is
@@ -23,6 +24,9 @@
 //! broker [sheds load](MemoryBudget::shed_load).
 //!
 //! A client is a principal on a host.
+
+#[cfg(test)]
+mod simulation;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -234,6 +238,8 @@ struct BlockedEntry {
 enum Purpose {
     /// Continuing a request, which then releases what it holds.
     Continue,
+    /// Decoding a request, which then needs more.
+    Decode,
     /// Receiving a new request.
     Receive,
 }
@@ -444,11 +450,10 @@ impl Ledger {
         Some(self.used_bytes - self.clients.get(other)?.bytes)
     }
 
-    /// Returns how much memory must be released before `bytes` can be reserved.
-    fn missing_bytes(&self, connection: usize, purpose: Purpose, bytes: usize) -> usize {
+    fn fits(&self, connection: usize, purpose: Purpose, bytes: usize) -> bool {
         let claimed_bytes = self.claimed_bytes(connection, purpose, bytes).unwrap_or(0);
         let required_bytes = self.required_bytes(connection, purpose, bytes);
-        required_bytes.max(claimed_bytes + bytes).saturating_sub(self.capacity_bytes)
+        required_bytes.max(claimed_bytes + bytes) <= self.capacity_bytes
     }
 
     /// Returns the capacity that the [`Claim`] requires, if a reservation has to respect it.
@@ -472,8 +477,12 @@ impl Ledger {
             self.used_bytes - self.idle_bytes + client_bytes.min(2 * unit)
         } else if self.bystander_bytes(connection).is_some_and(|held| held + bytes <= unit) {
             used_bytes - self.idle_bytes
-        } else if purpose == Purpose::Continue {
-            used_bytes + client_bytes.min(2 * unit) + (connection_bytes / 2).min(unit)
+        } else if purpose != Purpose::Receive {
+            // Many light clients must not all decode, and then have nothing left to finish with.
+            let least_bytes = if purpose == Purpose::Decode { 64 * bytes } else { 0 };
+            used_bytes
+                + client_bytes.max(least_bytes).min(2 * unit)
+                + (connection_bytes / 2).min(unit)
         } else {
             // What a request may grow by, and some of the headroom that it then needs.
             let growth_bytes = self.awaited_bytes.max(2 * unit) + 2 * unit;
@@ -486,7 +495,7 @@ impl Ledger {
     }
 
     fn try_charge(&mut self, connection: usize, purpose: Purpose, bytes: usize) -> bool {
-        let fits = self.missing_bytes(connection, purpose, bytes) == 0;
+        let fits = self.fits(connection, purpose, bytes);
         if fits {
             self.charge(connection, purpose, bytes);
         }
@@ -540,7 +549,7 @@ impl Ledger {
                 head.purpose == Purpose::Continue && ledger.may_overdraw(waiter, head.purpose, now)
             };
             if is_alone
-                && self.missing_bytes(waiter.connection, head.purpose, waiter.bytes) > 0
+                && !self.fits(waiter.connection, head.purpose, waiter.bytes)
                 && !may_overdraw(self, &waiter)
             {
                 continue;
@@ -574,7 +583,7 @@ impl Ledger {
 
     /// Returns the waiters whose requests are in progress.
     fn stuck_waiters(&self) -> impl Iterator<Item = &Waiter> {
-        self.all_waiters().filter(|(key, _)| key.purpose == Purpose::Continue).map(|(_, it)| it)
+        self.all_waiters().filter(|(key, _)| key.purpose != Purpose::Receive).map(|(_, it)| it)
     }
 
     fn may_overdraw(&self, waiter: &Waiter, purpose: Purpose, now: Instant) -> bool {
@@ -606,7 +615,7 @@ impl Ledger {
         let starving = || self.all_waiters().filter(|(_, it)| now >= it.since + STARVATION_TIMEOUT);
         // New requests would only add to the memory that those in progress are waiting for.
         let excludes_new =
-            starving().any(|(key, it)| key.purpose == Purpose::Continue && has_priority(it));
+            starving().any(|(key, it)| key.purpose != Purpose::Receive && has_priority(it));
         let holder = self.overdrawn.and_then(|id| self.connections.get(id));
         let mut reasons = holder.iter().flat_map(|it| &it.blocked).map(|(_, it)| it.on);
         if reasons.any(|on| matches!(on, BlockedOn::LongPoll | BlockedOn::Client))
@@ -616,7 +625,7 @@ impl Ledger {
             self.overdrawn = None;
         }
         let candidates = self.all_waiters().filter(|(key, waiter)| {
-            (key.purpose == Purpose::Continue || !excludes_new)
+            (key.purpose != Purpose::Receive || !excludes_new)
                 && self.may_overdraw(waiter, key.purpose, now)
         });
         let candidates = candidates.map(|(key, _)| *key);
@@ -645,6 +654,9 @@ impl Ledger {
             // What it holds back may be what it waits for.
             self.claims_resume_at = now + PRIORITY_TIMEOUT;
         }
+        if now < self.claims_resume_at {
+            return None;
+        }
         // Heavier clients leave headroom, and can be evicted.
         let is_light = |connection| self.weights(connection).0 <= self.capacity_bytes / 8;
         let finishing = self.connections.iter().filter(|(id, connection)| {
@@ -655,7 +667,7 @@ impl Ledger {
         });
         let (count, finishing_bytes) =
             finishing.fold((0, 0), |(count, bytes), (_, it)| (count + 1, bytes + it.bytes));
-        if now < self.claims_resume_at || finishing_bytes <= self.capacity_bytes / 4 {
+        if finishing_bytes <= self.capacity_bytes / 4 {
             return None;
         }
         let candidates = self.queue_heads().into_iter().filter(|head| {
@@ -893,12 +905,12 @@ impl Reservation {
         self.acquire(Purpose::Continue, bytes).await
     }
 
-    /// Like [`grow`](Self::grow), for a request that may have to wait behind others on its
-    /// connection. For five seconds, it leaves the memory that those need in order to finish.
+    /// Like [`grow`](Self::grow), but leaves memory for the requests that are further along. Behind
+    /// others on its connection, a request leaves as much as a new one would, for five seconds.
     ///
     /// # Errors
     /// The same as [`grow`](Self::grow).
-    pub async fn grow_out_of_turn(&self, bytes: usize) -> Result<(), ReserveError> {
+    pub async fn grow_to_decode(&self, bytes: usize) -> Result<(), ReserveError> {
         let is_behind = bytes > SMALL_BYTES / 4
             && self.account.budget.lock().weights(self.account.id).1 > self.bytes() + SMALL_BYTES;
         let total_bytes = self.bytes() + bytes;
@@ -908,7 +920,7 @@ impl Reservation {
                 .unwrap_or(Ok(()))?;
         }
         // It holds its frame, so it must eventually wait where deadlocks are detected.
-        self.grow(total_bytes.saturating_sub(self.bytes())).await
+        self.acquire(Purpose::Decode, total_bytes.saturating_sub(self.bytes())).await
     }
 
     /// Reserves `bytes` more if that is possible at once.
@@ -951,7 +963,7 @@ impl Reservation {
             return Err(ReserveError::TooLarge(self.account.budget.max_request_bytes()));
         }
         if !self.try_acquire(purpose, bytes) {
-            if purpose == Purpose::Continue {
+            if purpose != Purpose::Receive {
                 self.account.budget.check_may_wait()?;
             }
             Box::pin(self.wait(purpose, bytes)).await?;
@@ -969,7 +981,7 @@ impl Reservation {
             let key = WaiterKey { client, purpose, size_class: bytes.ilog2(), ticket };
             let waiter = Waiter { connection: *id, bytes, since };
             ledger.waiters.insert(key, (waiter, sender));
-            if purpose == Purpose::Continue {
+            if purpose != Purpose::Receive {
                 ledger.awaited_bytes = ledger.awaited_bytes.max(bytes);
             }
             ledger.serve_waiters(); // Memory may have been released since the first attempt.
@@ -977,10 +989,10 @@ impl Reservation {
         };
         // Requests that hold memory while they wait for more could otherwise deadlock.
         let _blocked =
-            (purpose == Purpose::Continue).then(|| self.account.blocked(BlockedOn::Memory));
+            (purpose != Purpose::Receive).then(|| self.account.blocked(BlockedOn::Memory));
         let mut interval = MIN_RECLAIM_INTERVAL;
         while timeout(interval, &mut granted).await.is_err() {
-            if purpose == Purpose::Continue && since.elapsed() >= GROWTH_TIMEOUT {
+            if purpose != Purpose::Receive && since.elapsed() >= GROWTH_TIMEOUT {
                 return Err(ReserveError::TimedOut(bytes));
             }
             budget.lock().reclaim(Instant::now());
@@ -1391,7 +1403,7 @@ mod tests {
         let first = connect(&budget, "a").reserve(30_000).await.unwrap();
         let queue_next = || {
             let next = first.account.reserve(30_000).now_or_never()?.ok()?;
-            next.grow_out_of_turn(500_000).now_or_never().map(|_| next)
+            next.grow_to_decode(500_000).now_or_never().map(|_| next)
         };
         let queued: Vec<_> = std::iter::from_fn(queue_next).collect();
         assert!(queued.len() > 30 && first.try_grow(8 * MB));
@@ -1425,7 +1437,7 @@ mod tests {
             let earlier = held.account.empty_reservation();
             earlier.resize(2 * SMALL_BYTES);
             tokio::select! {
-                grown = held.grow_out_of_turn(9 * MB) => grown.unwrap(),
+                grown = held.grow_to_decode(9 * MB) => grown.unwrap(),
                 () = held.account.evicted() => {}
             }
         };
