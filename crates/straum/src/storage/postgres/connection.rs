@@ -220,21 +220,21 @@ impl PostgresError {
     /// Returns whether the connection was closed, or something else may have timed out first: a
     /// pooler (SQLSTATE class 08), a lock (55) or the statement (57).
     fn is_interruption(&self) -> bool {
-        let Self::Client(error) = self else { return false };
-        error.code().is_none_or(|state| {
-            ["08", "55", "57"].iter().any(|class| state.code().starts_with(class))
-        })
+        matches!(self, Self::Client(error) if error.code().is_none())
+            || self.has_class(&["08", "55", "57"])
     }
 
     /// Returns whether the server is out of resources (SQLSTATE classes 53 and 54), has an I/O
     /// error (58) or is corrupt (XX).
     fn is_server_fault(&self) -> bool {
-        match self {
-            Self::Client(error) => error.code().is_some_and(|state| {
-                ["53", "54", "58", "XX"].iter().any(|class| state.code().starts_with(class))
-            }),
-            _ => matches!(self, Self::CorruptPage(_)),
-        }
+        matches!(self, Self::CorruptPage(_)) || self.has_class(&["53", "54", "58", "XX"])
+    }
+
+    fn has_class(&self, classes: &[&str]) -> bool {
+        let Self::Client(error) = self else { return false };
+        error
+            .code()
+            .is_some_and(|state| classes.iter().any(|class| state.code().starts_with(class)))
     }
 
     pub(super) fn has_code(&self, code: &SqlState) -> bool {
