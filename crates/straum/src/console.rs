@@ -51,7 +51,7 @@ use crate::console::http::{ConnectionInfo, IsActing};
 use crate::console::listeners::{AdmittedClient, ListenerInfo, admit_client};
 use crate::console::records::RecordReaders;
 use crate::console::sessions::{SessionStore, random_token};
-use crate::console::turns::Turns;
+use crate::console::turns::CallTurns;
 use crate::metadata::acl_binding::Operation;
 use crate::metadata::acls::Resource;
 use crate::schema_registry::SchemaRegistry;
@@ -111,8 +111,8 @@ struct ConsoleState {
     outages: Arc<Outages>,
     readers: RecordReaders,
     bodies: BodyMemory,
-    query_turns: Turns,
-    other_turns: Turns,
+    query_turns: CallTurns,
+    other_turns: CallTurns,
 }
 
 /// Returns the console's routes. `listeners` are the broker's client listeners.
@@ -130,8 +130,8 @@ fn routes(
         outages: Arc::default(),
         readers: RecordReaders::new(schema_registry),
         bodies: BodyMemory::new(),
-        query_turns: Turns::new(),
-        other_turns: Turns::new(),
+        query_turns: CallTurns::new(),
+        other_turns: CallTurns::new(),
     };
     Router::new()
         .route("/", get(serve_index))

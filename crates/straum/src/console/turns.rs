@@ -11,7 +11,7 @@ const MAX_CALLS: usize = 3;
 const MAX_CALLS_PER_USER: usize = 2;
 
 /// The turns for one kind of call.
-pub(super) struct Turns {
+pub(super) struct CallTurns {
     all: Arc<Semaphore>,
     /// The semaphores of the users who have a turn or wait for one.
     by_user: Mutex<HashMap<String, Weak<Semaphore>>>,
@@ -22,7 +22,7 @@ pub(super) struct Turn {
     _permits: [Option<OwnedSemaphorePermit>; 2],
 }
 
-impl Turns {
+impl CallTurns {
     pub(super) fn new() -> Self {
         Self { all: Arc::new(Semaphore::new(MAX_CALLS)), by_user: Mutex::default() }
     }
@@ -52,7 +52,7 @@ mod tests {
 
     #[test]
     fn one_user_cannot_take_all_turns() {
-        let turns = Turns::new();
+        let turns = CallTurns::new();
         let taken = ["a", "a", "a", "b", "c"].map(|user| turns.take(user).now_or_never());
         assert_eq!(taken.each_ref().map(Option::is_some), [true, true, false, true, false]);
     }
