@@ -653,7 +653,12 @@ impl ApiCall {
 pub(super) async fn with_coordinator_timeout<T>(
     step: impl Future<Output = Result<T, ResponseError>>,
 ) -> Result<T, ResponseError> {
-    timeout(COORDINATOR_TIMEOUT, step).await.unwrap_or(Err(ResponseError::CoordinatorNotAvailable))
+    timeout(COORDINATOR_TIMEOUT, step).await.unwrap_or_else(|_| {
+        if let Some(request) = RequestScope::current() {
+            request.memory.keep_until_dropped(); // The abandoned job still holds the request.
+        }
+        Err(ResponseError::CoordinatorNotAvailable)
+    })
 }
 
 /// Builds the response frame for one request. A frame starts with its length, the correlation id,

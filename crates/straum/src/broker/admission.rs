@@ -6,6 +6,8 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::hash::BuildHasher;
 use std::mem;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use foldhash::fast::FixedState;
 use straum_engine::{Command, Outcome, RequestToken, StateSize, TransactionGrowth, WriteBatch};
@@ -42,6 +44,10 @@ const WARNING_INTERVAL_MS: u64 = 10_000;
 /// `offsets.retention.minutes`.
 const REFRESH_DIVISOR: u64 = 100;
 
+/// While this many bytes of repeated offset commits wait for a read barrier, further ones are
+/// written, and so count toward the journal's limit.
+const MAX_UNCONFIRMED_BYTES: usize = 4 << 20;
+
 /// What admission remembers of earlier write batches.
 #[derive(Debug, Default)]
 pub(super) struct Admission {
@@ -51,6 +57,8 @@ pub(super) struct Admission {
     in_flight_bytes: u64,
     /// The last proposal that changes offsets, by [`group_bucket`].
     last_offset_writes: HashMap<u16, RequestToken>,
+    /// The size of the redundant write batches that wait for a read barrier.
+    unconfirmed_bytes: Arc<AtomicUsize>,
     next_warning_ms: u64,
 }
 
@@ -241,13 +249,17 @@ impl Broker {
     /// Returns whether a write batch repeats recent offset commits, and no earlier write that could
     /// change those offsets is in flight.
     pub(super) fn is_redundant(&self, batch: &WriteBatch) -> bool {
-        batch.target_groups().next().is_some() && {
-            let refresh_ms = self.image.broker_configs().offsets_retention_ms() / REFRESH_DIVISOR;
-            self.engine().repeats_offset_commits(batch, self.now.time_ms.saturating_sub(refresh_ms))
-                && !batch
-                    .target_groups()
-                    .any(|it| self.admission.may_have_offset_write_in_flight(it))
-        }
+        batch.target_groups().next().is_some()
+            && self.admission.unconfirmed_bytes.load(Ordering::Relaxed) < MAX_UNCONFIRMED_BYTES
+            && {
+                let refresh_ms =
+                    self.image.broker_configs().offsets_retention_ms() / REFRESH_DIVISOR;
+                self.engine()
+                    .repeats_offset_commits(batch, self.now.time_ms.saturating_sub(refresh_ms))
+                    && !batch
+                        .target_groups()
+                        .any(|it| self.admission.may_have_offset_write_in_flight(it))
+            }
     }
 
     /// Completes a [redundant](Self::is_redundant) write batch as a linearizable read. It succeeds
@@ -261,8 +273,11 @@ impl Broker {
         let JournalBackend::Cluster(cluster) = &mut self.journal else {
             return self.completions.push(Box::new(move || callback(Ok(outcomes))));
         };
-        let batch = batch.clone();
+        let (batch, unconfirmed_bytes) =
+            (batch.clone(), Arc::clone(&self.admission.unconfirmed_bytes));
+        unconfirmed_bytes.fetch_add(batch.size_bytes(), Ordering::Relaxed);
         let confirm = move |broker: Result<&Self, BrokerError>| -> CompletionCallback {
+            unconfirmed_bytes.fetch_sub(batch.size_bytes(), Ordering::Relaxed);
             let result = match broker {
                 Ok(broker) if broker.engine().repeats_offset_commits(&batch, 0) => Ok(outcomes),
                 Ok(_) => Err(WriteError::Conflict),

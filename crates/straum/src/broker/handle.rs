@@ -113,6 +113,19 @@ pub struct BrokerHandle {
     cluster_versions: SupportedVersions,
 }
 
+/// Delivers the result of a job, which may have to wait for storage. Until then, the request's
+/// memory stays reserved, even if its connection closes.
+struct ResultSender<T> {
+    sender: oneshot::Sender<T>,
+    request: Option<Arc<RequestScope>>,
+}
+
+impl<T> ResultSender<T> {
+    fn send(self, result: T) {
+        self.sender.send(result).ok();
+    }
+}
+
 /// Runs blocking or long-running work on the runtime's blocking pool. The current request's memory
 /// stays reserved until the work is done, even if its connection closes.
 ///
@@ -167,11 +180,12 @@ impl BrokerHandle {
     }
 
     /// Queues a job that delivers its result through the sender.
-    fn enqueue<T: Send + 'static, F: FnOnce(&mut Broker, oneshot::Sender<T>) + Send + 'static>(
+    fn enqueue<T: Send + 'static, F: FnOnce(&mut Broker, ResultSender<T>) + Send + 'static>(
         &self,
         job: F,
     ) -> impl Future<Output = Result<T, BrokerError>> + use<T, F> {
         let (sender, result) = oneshot::channel();
+        let sender = ResultSender { sender, request: RequestScope::current() };
         // If the thread has exited, the job is dropped together with its sender.
         self.jobs.send(Job::new(move |broker| job(broker, sender))).ok();
         result.map(|result| result.map_err(|_| BrokerError::ShuttingDown))
@@ -244,7 +258,7 @@ impl BrokerHandle {
             if let JournalBackend::Local(engine) = &mut broker.journal {
                 engine.mark_shutdown();
             }
-            broker.completions.push(Box::new(move || _ = sender.send(())));
+            broker.completions.push(Box::new(move || sender.send(())));
         })
     }
 
@@ -258,13 +272,12 @@ impl BrokerHandle {
         T: Send + 'static,
         F: FnOnce(&Broker) -> (WriteBatch, T) + Send + 'static,
     {
-        let request = RequestScope::current(); // Its memory covers the write until that completes.
         self.enqueue(|broker, sender| {
             let (batch, value) = build(broker);
-            let is_late = request.as_ref().is_some_and(|request| {
+            let is_late = sender.request.as_ref().is_some_and(|request| {
                 request.reject_as_late_if(!batch.is_empty() && broker.may_predate_pause(request))
             });
-            let callback = Box::new(move |result| _ = (sender.send((value, result)), request));
+            let callback = Box::new(move |result| sender.send((value, result)));
             let proposer = ProposalRecipient::Task(callback);
             if is_late {
                 broker.complete_proposal(proposer, Err(WriteError::Unavailable));
@@ -287,7 +300,7 @@ impl BrokerHandle {
         let queued = self.enqueue(|broker, sender| {
             let run = move |broker: Result<&Broker, BrokerError>| -> CompletionCallback {
                 let result = broker.map(read);
-                Box::new(move || _ = sender.send(result))
+                Box::new(move || sender.send(result))
             };
             match &mut broker.journal {
                 JournalBackend::Cluster(cluster) => {
@@ -322,7 +335,7 @@ impl BrokerHandle {
     {
         self.enqueue(|broker, sender| {
             let value = read(broker);
-            broker.completions.push(Box::new(move || _ = sender.send(value)));
+            broker.completions.push(Box::new(move || sender.send(value)));
         })
     }
 
@@ -336,7 +349,7 @@ impl BrokerHandle {
         T: Send + 'static,
         F: FnOnce(&Broker) -> T + Send + 'static,
     {
-        self.enqueue(|broker, sender| _ = sender.send(read(broker)))
+        self.enqueue(|broker, sender| sender.send(read(broker)))
     }
 
     /// Runs `work` in the group coordinator. Resolves when the membership of every group that it
@@ -354,7 +367,7 @@ impl BrokerHandle {
     {
         let queued = self.enqueue(|broker, sender| {
             let result = CoordinatorContext::run(broker, work);
-            broker.completions.push(Box::new(move || _ = sender.send(result)));
+            broker.completions.push(Box::new(move || sender.send(result)));
         });
         async move {
             let (value, writes) = queued.await.map_err(|_| ResponseError::NotCoordinator)?;
@@ -379,7 +392,7 @@ impl BrokerHandle {
         let advanced = self.enqueue(move |broker, sender| {
             broker.now.time_ms += delta_ms;
             broker.set_time(straum_engine::system::now()); // The journal must see it before the next job.
-            broker.completions.push(Box::new(move || _ = sender.send(())));
+            broker.completions.push(Box::new(move || sender.send(())));
         });
         advanced.await
     }
@@ -407,7 +420,7 @@ impl BrokerHandle {
                     is_current = cluster.handle_peer_message(peer, &message, broker.now);
                 }
             }
-            sender.send(is_current).ok();
+            sender.send(is_current);
         });
         received.await == Ok(true)
     }
@@ -429,7 +442,7 @@ impl BrokerHandle {
                 broker.propose(&batch, ProposalRecipient::Detached);
             }
             deregistration.set_diskless(true); // It then waits for the records that are uploading.
-            let callback = Box::new(move |result| _ = sender.send(result));
+            let callback = Box::new(move |result| sender.send(result));
             broker.propose(&deregistration, ProposalRecipient::Task(callback));
         });
         result.await.unwrap_or(Err(WriteError::ShuttingDown)).map(|_| ())

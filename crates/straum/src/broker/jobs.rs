@@ -330,6 +330,29 @@ mod tests {
         })
     }
 
+    #[test]
+    fn request_outlives_a_result_that_nobody_awaits() {
+        struct Probe(std::sync::Weak<RequestScope>, mpsc::Sender<bool>);
+        impl Drop for Probe {
+            fn drop(&mut self) {
+                self.1.send(self.0.strong_count() > 0).unwrap();
+            }
+        }
+        let (handle, _exit) =
+            crate::broker::handle::BrokerHandle::start(Fixture::new().broker, Metrics::default())
+                .unwrap();
+        let (request, (sender, has_request)) = (connection("a"), mpsc::channel());
+        let (probe, (release, released)) =
+            (Probe(Arc::downgrade(&request), sender), mpsc::channel::<()>());
+        drop(
+            CURRENT_REQUEST.sync_scope(request, || {
+                handle.run_in_coordinator(move |_| (released.recv(), probe))
+            }),
+        );
+        drop(release);
+        assert_eq!(has_request.recv(), Ok(true));
+    }
+
     /// A queue of jobs that record their names.
     struct Fixture {
         queue: JobQueue,

@@ -795,7 +795,12 @@ impl Account {
 
     /// Returns an empty reservation.
     pub fn empty_reservation(self: &Arc<Self>) -> Reservation {
-        Reservation { account: Arc::clone(self), bytes: 0.into(), received_bytes: 0.into() }
+        Reservation {
+            account: Arc::clone(self),
+            bytes: 0.into(),
+            received_bytes: 0.into(),
+            min_bytes: 0.into(),
+        }
     }
 
     /// Reserves memory for optional work, unless memory is scarce.
@@ -870,6 +875,8 @@ pub struct Reservation {
     bytes: AtomicUsize,
     /// The part of `bytes` that was reserved to receive the request.
     received_bytes: AtomicUsize,
+    /// The part of `bytes` that is released only on drop.
+    min_bytes: AtomicUsize,
 }
 
 impl Reservation {
@@ -931,6 +938,7 @@ impl Reservation {
     /// Sets the reservation to the memory that is in use. It never waits, so it may overdraw the
     /// budget.
     pub fn resize(&self, bytes: usize) {
+        let bytes = bytes.max(self.min_bytes.load(Ordering::Relaxed));
         let previous = self.bytes.swap(bytes, Ordering::Relaxed);
         if bytes > previous {
             self.account.budget.lock().charge(self.account.id, Purpose::Continue, bytes - previous);
@@ -939,6 +947,11 @@ impl Reservation {
                 self.received_bytes.fetch_min(bytes, Ordering::Relaxed).saturating_sub(bytes);
             self.account.budget.lock().release(self.account.id, previous - bytes, received_bytes);
         }
+    }
+
+    /// Keeps [`resize`](Self::resize) from releasing what is reserved now.
+    pub fn keep_until_dropped(&self) {
+        self.min_bytes.store(self.bytes(), Ordering::Relaxed);
     }
 
     fn record_charge(&self, purpose: Purpose, bytes: usize) {
@@ -1004,6 +1017,7 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
+        *self.min_bytes.get_mut() = 0;
         self.resize(0);
     }
 }

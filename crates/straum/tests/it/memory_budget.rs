@@ -315,6 +315,24 @@ async fn cold_batch_in_a_cluster_is_not_read_without_memory_for_the_largest() {
     }
 }
 
+#[tokio::test]
+async fn request_that_times_out_keeps_its_memory_while_its_job_is_queued() {
+    let server = small_server();
+    let mut client = Client::new(&server);
+    client.create_topic("t", 1, &[]).await;
+    let blocked = crate::write_path::block_broker_thread(&server.broker);
+    let request = offset_commit_request(&"g".repeat(30_000), 1);
+    let response = client.try_call(&request, 2).await.unwrap();
+    assert_eq!(
+        response.topics[0].partitions[0].error_code,
+        ResponseError::CoordinatorNotAvailable.code()
+    );
+    let is_charged = || server.limits.memory.usage().used_bytes > 30_000;
+    assert!(is_charged());
+    drop(blocked);
+    wait_until(|| !is_charged()).await;
+}
+
 #[test]
 fn timestamp_lookup_keeps_its_memory_after_its_client_hangs_up() {
     let mut runtime = tokio::runtime::Builder::new_current_thread();

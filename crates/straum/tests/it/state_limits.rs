@@ -405,6 +405,24 @@ fn repeated_offset_commit_in_a_cluster_is_linearizable() {
     assert_eq!(simulation.wait_for(commit(5)), Err(WriteError::Conflict));
 }
 
+#[test]
+fn repeated_offset_commits_do_not_pile_up_behind_a_read_barrier() {
+    let mut simulation = Simulation::start_balanced(1);
+    let broker = simulation.server(1).broker.clone();
+    let retention = set_register(BROKER_CONFIGS, br#"{"offsets.retention.minutes":"10080"}"#);
+    simulation.wait_for(broker.propose(retention.into())).unwrap();
+    let (metadata, mode) = (&[0; 30_000], OffsetCommitMode::Overwrite);
+    let commit = || Command::CommitOffset { group: "g", log: "k", offset: 5, metadata, mode };
+    let [first, few, many, few_again] = [1, 10, 150, 10].map(|count| {
+        simulation.advance(Duration::from_secs(1));
+        let commits = (0..count).map(|_| broker.propose(commit().into()));
+        simulation.wait_for(futures_util::future::try_join_all(commits)).unwrap();
+        simulation
+            .read_broker_state(1, |it| it.engine().committed_offset("g", "k").unwrap().time_ms)
+    });
+    assert_eq!([few > first, many > few, few_again > many], [false, true, false]);
+}
+
 #[tokio::test]
 async fn aborted_transaction_index_follows_truncation_and_compaction() {
     let mut broker = OnDiskBroker::new();

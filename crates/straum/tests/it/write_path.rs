@@ -207,7 +207,7 @@ fn produce_error(response: &ProduceResponse) -> i16 {
 }
 
 /// Queues a job that blocks the broker thread until the returned sender is dropped.
-fn block_broker_thread(broker: &BrokerHandle) -> mpsc::Sender<()> {
+pub(crate) fn block_broker_thread(broker: &BrokerHandle) -> mpsc::Sender<()> {
     let (release, released) = mpsc::channel();
     drop(broker.read_local(move |_| released.recv().ok()));
     release
