@@ -120,6 +120,17 @@ impl WriteBatch {
         self.len += 1;
     }
 
+    /// Removes the commands, and returns them. The conditions, options and any violation remain.
+    pub(crate) fn take_commands(&mut self) -> Self {
+        use std::mem::take;
+        Self {
+            encoded: take(&mut self.encoded),
+            payloads: take(&mut self.payloads),
+            len: take(&mut self.len),
+            ..Self::default()
+        }
+    }
+
     fn record_validation_result(&mut self, result: Result<(), Rejection>) -> bool {
         result.map_err(|rejection| _ = self.rejection.get_or_insert(rejection)).is_ok()
     }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use super::{Engine, Storage};
 use crate::chunk::budget::{LogBudget, ReadBudget};
 use crate::chunk::threshold::SearchThreshold;
+use crate::command::share::{ShareAction, ShareRanges};
 use crate::command::write_batch::WriteBatch;
 use crate::command::{ABORTED_INDEX_SUFFIX, Command, ProducerEpoch, RegisterVersion};
 use crate::files::FileSystem;
@@ -401,6 +402,25 @@ impl<F: FileSystem> Engine<F> {
     /// so the heaviest group is the first to be limited.
     pub fn in_flight_allowance(&self, group: &str, budget: u64) -> u64 {
         self.state.in_flight_index().allowance(group, budget)
+    }
+
+    /// Gives the share updates of a write batch one range for each run of records that they touch.
+    /// Their effect is the same, but their size then reflects the time to apply them. Only size
+    /// limits a journal entry, and what is replayed at startup.
+    pub fn split_share_ranges(&self, batch: &mut WriteBatch) {
+        if batch.validate().is_err() {
+            return;
+        }
+        for mut command in batch.take_commands().commands() {
+            let mut buffer = Vec::new();
+            if let Command::Share(update) = &mut command
+                && let ShareAction::Update { ranges, .. } = &mut update.action
+                && let Some(share) = self.share_partition(update.group, update.log)
+            {
+                *ranges = ShareRanges::encode(&share.split_at_runs(*ranges), &mut buffer);
+            }
+            batch.push(&command);
+        }
     }
 
     /// Returns an upper bound on all register versions and lock ids so far. Later ones are higher.

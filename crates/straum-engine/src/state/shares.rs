@@ -165,6 +165,22 @@ impl SharePartition {
         before.into_iter().chain(self.runs.range(offsets.clone())).map(|(_, run)| run)
     }
 
+    /// Returns the same transitions, in ranges that each overlap at most one run.
+    pub(crate) fn split_at_runs(
+        &self,
+        ranges: ShareRanges<'_>,
+    ) -> Vec<(Range<Offset>, Transition)> {
+        let mut split = Vec::new();
+        for (Range { mut start, end }, transition) in ranges.iter() {
+            for (&at, _) in self.runs.range(start + 1..end) {
+                split.push((start..at, transition));
+                start = at;
+            }
+            split.push((start..end, transition));
+        }
+        split
+    }
+
     /// Returns whether every one of the offsets is in flight, in a run that satisfies `predicate`.
     fn all(&self, offsets: &Range<Offset>, predicate: impl Fn(&ShareRun) -> bool) -> bool {
         let end = self.overlapping(offsets).try_fold(offsets.start, |end, run| {
@@ -569,7 +585,10 @@ mod tests {
                 }
             } else {
                 let list = random_ranges(&mut rng, &model);
-                let ranges = ShareRanges::encode(&list, &mut buffer);
+                let (_, share) = state.shares.range(..).next().unwrap();
+                let split = share.split_at_runs(ShareRanges::encode(&list, &mut buffer));
+                let ranges =
+                    ShareRanges::encode(if rng.bool() { &list } else { &split }, &mut buffer);
                 let outcome = apply(
                     &mut state,
                     ShareAction::Update { member: "m", session, rules, budget: 99, ranges },

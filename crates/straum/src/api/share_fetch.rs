@@ -711,10 +711,11 @@ impl<'a> Exchange<'a> {
         let (session, connection) =
             (Arc::clone(&self.session), Arc::clone(&call.context.producer_history));
         // The turns end in the job, since the jobs of different connections may be reordered.
-        let written = call.server.broker.propose_with(move |_| {
+        let written = call.server.broker.propose_with(move |broker| {
             let is_wanted = !connection.disconnected.initialized()
                 && ids.into_iter().all(|id| session.begin_acquisition(id));
             drop(turns);
+            broker.engine().split_share_ranges(&mut batch);
             batch.extend(updates.commands().filter(|_| is_wanted));
             (batch, is_wanted)
         });

@@ -19,7 +19,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
 use super::membership::heartbeat;
-use super::queue::{ACCEPT, OFFSET_RESET, Queue, RELEASE, acquired, partition};
+use super::queue::{ACCEPT, OFFSET_RESET, Queue, RELEASE, RENEW, acquired, partition};
 use crate::authorization::{ALICE, allow, delete_acls, topic_resource};
 use crate::common::{
     Client, NON_IDEMPOTENT, batch, compressed_batch, enforce_acls, group_id, in_memory_server,
@@ -30,6 +30,29 @@ use crate::process::SmallDisk;
 use crate::quotas::alter_request;
 use crate::simulated::requests::create_partitions;
 use crate::write_path::run_in_every_mode;
+
+#[tokio::test]
+async fn renewal_takes_journal_space_in_proportion_to_its_work() {
+    let dir = tempfile::tempdir().unwrap();
+    let (server, _exit) = open_broker(dir.path(), 32 << 20);
+    let mut a = Queue::create(&[server], 400).await.consumer(0, "a").await;
+    assert_eq!(a.poll().await, [(0, 399, 1)]);
+    let releases: Vec<_> = (0..200).map(|half| (2 * half, 2 * half, RELEASE)).collect();
+    assert_eq!(a.acknowledge(&releases).await, 0);
+    assert_eq!(a.poll().await.len(), 200);
+    // The journal is preallocated with zeros.
+    let written_bytes = || {
+        let files = std::fs::read_dir(dir.path()).unwrap();
+        files
+            .flat_map(|file| std::fs::read(file.unwrap().path()))
+            .flatten()
+            .filter(|byte| *byte != 0)
+            .count()
+    };
+    let before = written_bytes();
+    assert_eq!(a.acknowledge_v2(&[(0, 399, RENEW)], true).await, 0);
+    assert!(written_bytes() > before + 400);
+}
 
 #[test]
 fn consumer_needs_read_permission_on_the_group_and_the_topic() {
