@@ -184,6 +184,21 @@ impl ClusterLoop {
         Ok(())
     }
 
+    /// The monotonic clock stops while a host is suspended, and the other brokers would expire what
+    /// this one dates in the past. Either clock alone may have jumped, so the time advances only as
+    /// far as both the wall clock and the journal have.
+    fn catch_up_after_suspension(&mut self, now: Now) {
+        let broker = &mut self.broker;
+        let time_ms = now.time_ms.min(broker.engine().time_ms());
+        let lag_ms = time_ms.saturating_sub(broker.now.time_ms);
+        if lag_ms >= MAX_PAUSE_MS {
+            tracing::warn!(lag_ms, "advancing the broker's time to that of the cluster");
+            (broker.now.time_ms, broker.resumed_at_ms) = (time_ms, Some(time_ms));
+            broker.serving_since_ms = None;
+            broker.set_time(now);
+        }
+    }
+
     /// Runs one iteration: handles pending events, timers and jobs. Returns false once all handles
     /// are dropped.
     ///
@@ -203,6 +218,7 @@ impl ClusterLoop {
         self.detect_outage(now);
         let started_at = self.mailbox.jobs.timer.start();
         self.broker.set_time(now);
+        self.catch_up_after_suspension(now);
         self.apply_progress()?;
         self.mailbox.jobs.timer.stop(started_at, "group timers");
         let deadline = latest_deadline.min(Instant::now() + MAX_ITERATION_TIME);

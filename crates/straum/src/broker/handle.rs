@@ -11,7 +11,7 @@ use std::{fmt, io, thread};
 use crossbeam_channel::{Sender, unbounded};
 use futures_util::FutureExt;
 use kafka_protocol::error::ResponseError;
-use straum_engine::WriteBatch;
+use straum_engine::{Now, WriteBatch};
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
@@ -391,7 +391,8 @@ impl BrokerHandle {
     pub async fn advance_time(&self, delta_ms: u64) -> Result<(), BrokerError> {
         let advanced = self.enqueue(move |broker, sender| {
             broker.now.time_ms += delta_ms;
-            broker.set_time(straum_engine::system::now()); // The journal must see it before the next job.
+            // The journal must see it before the next job.
+            broker.set_time(Now { time_ms: broker.wall_clock_ms, ..broker.now });
             broker.completions.push(Box::new(move || sender.send(())));
         });
         advanced.await

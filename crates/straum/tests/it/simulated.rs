@@ -87,6 +87,10 @@ struct SimulatedBroker {
     store: Arc<FaultyStore>,
     /// The broker's loop does not run before this instant.
     paused_until: Instant,
+    /// Whether its monotonic clock stops during the pause.
+    is_suspended: bool,
+    /// For how long that clock has stopped in total.
+    suspended_for: Duration,
 }
 
 pub(crate) struct Simulation {
@@ -215,8 +219,16 @@ impl Simulation {
         let (handle, cluster_loop) = BrokerHandle::new_for_simulation(broker, metrics.clone());
         let server = ServerState::new(handle, metrics, 1_000);
         self.network.lock().unwrap().insert(port, Arc::new(server));
-        self.brokers
-            .insert(port, SimulatedBroker { cluster_loop, store, paused_until: Instant::now() });
+        self.brokers.insert(
+            port,
+            SimulatedBroker {
+                cluster_loop,
+                store,
+                paused_until: Instant::now(),
+                is_suspended: false,
+                suspended_for: Duration::ZERO,
+            },
+        );
     }
 
     /// Kills a broker without a graceful shutdown, closing its connections.
@@ -236,6 +248,12 @@ impl Simulation {
     pub(crate) fn pause(&mut self, port: u16, duration: Duration) {
         let _entered = self.runtime.enter();
         self.brokers.get_mut(&port).unwrap().paused_until = Instant::now() + duration;
+    }
+
+    /// Pauses a broker together with its monotonic clock, as when its host is suspended.
+    pub(crate) fn suspend(&mut self, port: u16, duration: Duration) {
+        self.pause(port, duration);
+        self.brokers.get_mut(&port).unwrap().is_suspended = true;
     }
 
     /// Returns a broker's view of object storage.
@@ -260,9 +278,12 @@ impl Simulation {
             let _entered = self.runtime.enter();
             self.brokers.retain(|port, broker| {
                 if broker.paused_until > Instant::now() {
+                    broker.suspended_for += STEP * u32::from(broker.is_suspended);
                     return true;
                 }
-                match (broker.cluster_loop.run_once(now), &mut self.exits) {
+                broker.is_suspended = false;
+                let elapsed_ms = now.elapsed_ms - broker.suspended_for.as_millis() as u64;
+                match (broker.cluster_loop.run_once(Now { elapsed_ms, ..now }), &mut self.exits) {
                     (Err(error), Some(exits)) => _ = exits.insert(*port, error),
                     (result, _) => assert!(result.unwrap()),
                 }

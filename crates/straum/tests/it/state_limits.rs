@@ -406,6 +406,29 @@ fn repeated_offset_commit_in_a_cluster_is_linearizable() {
 }
 
 #[test]
+fn broker_follows_the_time_of_the_cluster_after_a_suspension_but_not_beyond_its_wall_clock() {
+    Simulation::run_on_each_journal(2, |simulation| {
+        let [peer, suspended] = [1, 2].map(|port| simulation.server(port).broker.clone());
+        simulation.suspend(2, Duration::from_secs(20));
+        simulation.advance(Duration::from_secs(25));
+        for jump_ms in [0, 60 * MINUTE_MS] {
+            let time_ms = simulation.wait_for({
+                let (peer, suspended) = (peer.clone(), suspended.clone());
+                async move {
+                    if jump_ms > 0 {
+                        peer.advance_time(jump_ms).await.unwrap();
+                    }
+                    peer.propose(set_register("r", b"").into()).await.unwrap();
+                    suspended.read_barrier().await.unwrap();
+                    suspended.read_local(|broker| broker.now().time_ms).await.unwrap()
+                }
+            });
+            assert!(time_ms.abs_diff(simulation.now().time_ms) < 4_000);
+        }
+    });
+}
+
+#[test]
 fn repeated_offset_commits_do_not_pile_up_behind_a_read_barrier() {
     let mut simulation = Simulation::start_balanced(1);
     let broker = simulation.server(1).broker.clone();

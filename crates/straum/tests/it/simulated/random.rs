@@ -92,7 +92,7 @@ impl ChaosRun {
 
     fn inject_random_fault(&mut self) {
         let (port, others) = (self.random_broker(), self.simulation.brokers.len() - 1);
-        match self.rng.u8(0..11) {
+        match self.rng.u8(0..12) {
             0 if others > 0 => self.simulation.kill(port),
             1 if others > 0 && self.disconnected.is_none() => self.simulation.stop(port),
             2 => {
@@ -109,6 +109,7 @@ impl ChaosRun {
                 self.add_member(group);
             }
             8 | 9 => self.add_zombie(),
+            10 => self.simulation.suspend(port, Duration::from_millis(self.rng.u64(100..40_000))),
             _ => self.create_topics(),
         }
     }
