@@ -461,7 +461,7 @@ impl Ledger {
         let Claim { key, min_bytes, .. } = self.claim?;
         let ((claimant, _), held_bytes) =
             (self.waiters.get(&key)?, self.connections[connection].bytes);
-        let must_finish = purpose == Purpose::Continue && held_bytes >= min_bytes;
+        let must_finish = purpose != Purpose::Receive && held_bytes >= min_bytes;
         (connection != claimant.connection && held_bytes + bytes >= min_bytes && !must_finish)
             .then(|| self.required_bytes(claimant.connection, key.purpose, claimant.bytes))
     }
@@ -546,7 +546,7 @@ impl Ledger {
         let now = Instant::now();
         for QueueHead { key: head, waiter, is_alone } in self.queue_heads() {
             let may_overdraw = |ledger: &Self, waiter: &Waiter| {
-                head.purpose == Purpose::Continue && ledger.may_overdraw(waiter, head.purpose, now)
+                head.purpose != Purpose::Receive && ledger.may_overdraw(waiter, head.purpose, now)
             };
             if is_alone
                 && !self.fits(waiter.connection, head.purpose, waiter.bytes)

@@ -42,6 +42,12 @@ struct Workload {
 }
 
 /// Returns a number whose logarithm is uniformly distributed.
+#[expect(
+    clippy::cast_possible_truncation,
+    clippy::cast_precision_loss,
+    clippy::cast_sign_loss,
+    reason = "sizes are small and positive"
+)]
 fn random_size(rng: &mut Rng, range: Range<usize>) -> usize {
     (range.start as f64 * (range.end as f64 / range.start as f64).powf(rng.f64())) as usize
 }
