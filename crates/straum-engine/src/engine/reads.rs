@@ -415,6 +415,7 @@ impl<F: FileSystem> Engine<F> {
             let mut buffer = Vec::new();
             if let Command::Share(update) = &mut command
                 && let ShareAction::Update { ranges, .. } = &mut update.action
+                && batch.validate().is_ok()
                 && let Some(share) = self.share_partition(update.group, update.log)
             {
                 *ranges = ShareRanges::encode(&share.split_at_runs(*ranges), &mut buffer);
