@@ -227,6 +227,8 @@ pub struct Broker {
     serving_since_ms: Option<u64>,
     /// When a cluster's broker last resumed after a long pause, by the same clock.
     resumed_at_ms: Option<u64>,
+    /// How far that clock has been advanced after suspensions, in milliseconds.
+    skipped_ms: u64,
     transaction_ends: TransactionEnds,
 }
 
@@ -331,6 +333,7 @@ impl Broker {
             now,
             wall_clock_ms: now.time_ms,
             resumed_at_ms: None,
+            skipped_ms: 0,
             transaction_ends: TransactionEnds::default(),
         })
     }
@@ -386,9 +389,14 @@ impl Broker {
     }
 
     /// Returns the startup time plus the monotonic time elapsed since, so that a clock jump expires
-    /// nothing.
+    /// nothing. After a suspension, a cluster's broker skips ahead to the time of its peers.
     pub fn now(&self) -> Now {
         self.now
+    }
+
+    /// Returns the time of [`now`](Self::now) without those skips, in milliseconds.
+    pub fn steady_time_ms(&self) -> u64 {
+        self.now.time_ms - self.skipped_ms
     }
 
     /// Returns since when a request may have been waiting, by the clock of [`now`](Self::now).

@@ -146,7 +146,7 @@ struct Sweep {
 
 impl Sweep {
     fn visit_slice(mut self, broker: &Broker) -> Self {
-        let (engine, image, now_ms) = (broker.engine(), broker.image(), broker.now().time_ms);
+        let (engine, image, now_ms) = (broker.engine(), broker.image(), broker.steady_time_ms());
         self.clock.sample(now_ms, engine.last_version());
         let ((group, log), mut cost) = (self.next.take().unwrap_or_default(), 0);
         for (group, log, share) in engine.active_share_partitions_from(&group, &log) {

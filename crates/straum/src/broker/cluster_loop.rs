@@ -141,12 +141,14 @@ pub struct ClusterLoop {
     broker: Broker,
     mailbox: Mailbox,
     last_poll_ms: u64,
+    /// The most by which a journal entry was ahead of this broker's time. Its own entries are not.
+    journal_lead_ms: u64,
 }
 
 impl ClusterLoop {
     pub(super) fn new(broker: Broker, mailbox: Mailbox) -> Self {
         let now = broker.now;
-        let mut event_loop = Self { broker, mailbox, last_poll_ms: 0 };
+        let mut event_loop = Self { broker, mailbox, last_poll_ms: 0, journal_lead_ms: 0 };
         event_loop.cluster().update_peer_connections(now); // Peers then push new entries during catch-up.
         event_loop
     }
@@ -189,12 +191,17 @@ impl ClusterLoop {
     /// far as both the wall clock and the journal have.
     fn catch_up_after_suspension(&mut self, now: Now) {
         let broker = &mut self.broker;
-        let time_ms = now.time_ms.min(broker.engine().time_ms());
-        let lag_ms = time_ms.saturating_sub(broker.now.time_ms);
+        let lead_ms = |time_ms: u64| time_ms.saturating_sub(broker.now.time_ms);
+        self.journal_lead_ms = self.journal_lead_ms.max(lead_ms(broker.engine().time_ms()));
+        let lag_ms = self.journal_lead_ms.min(lead_ms(now.time_ms));
         if lag_ms >= MAX_PAUSE_MS {
             tracing::warn!(lag_ms, "advancing the broker's time to that of the cluster");
-            (broker.now.time_ms, broker.resumed_at_ms) = (time_ms, Some(time_ms));
-            broker.serving_since_ms = None;
+            self.journal_lead_ms -= lag_ms;
+            broker.now.time_ms += lag_ms;
+            broker.skipped_ms += lag_ms;
+            for since_ms in broker.resumed_at_ms.iter_mut().chain(&mut broker.serving_since_ms) {
+                *since_ms += lag_ms;
+            }
             broker.set_time(now);
         }
     }
@@ -210,7 +217,10 @@ impl ClusterLoop {
         self.handle_events()?;
         let pause_ms = now.elapsed_ms.saturating_sub(self.broker.now.elapsed_ms);
         self.cluster().membership.record_pause(pause_ms);
-        if pause_ms >= MAX_PAUSE_MS {
+        // Only the wall clock shows a suspension. At startup, the last reading is the storage's.
+        let may_have_been_suspended = self.cluster().is_ready
+            && now.time_ms.saturating_sub(self.broker.wall_clock_ms) >= MAX_PAUSE_MS;
+        if pause_ms >= MAX_PAUSE_MS || may_have_been_suspended {
             self.cluster().membership.reset_timeouts(now);
             self.broker.resumed_at_ms = Some(self.broker.now.time_ms + pause_ms);
         }

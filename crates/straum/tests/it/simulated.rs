@@ -282,7 +282,8 @@ impl Simulation {
                     return true;
                 }
                 broker.is_suspended = false;
-                let elapsed_ms = now.elapsed_ms - broker.suspended_for.as_millis() as u64;
+                let elapsed_ms =
+                    now.elapsed_ms - u64::try_from(broker.suspended_for.as_millis()).unwrap();
                 match (broker.cluster_loop.run_once(Now { elapsed_ms, ..now }), &mut self.exits) {
                     (Err(error), Some(exits)) => _ = exits.insert(*port, error),
                     (result, _) => assert!(result.unwrap()),

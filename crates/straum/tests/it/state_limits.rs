@@ -434,7 +434,7 @@ fn repeated_offset_commits_do_not_pile_up_behind_a_read_barrier() {
     let broker = simulation.server(1).broker.clone();
     let retention = set_register(BROKER_CONFIGS, br#"{"offsets.retention.minutes":"10080"}"#);
     simulation.wait_for(broker.propose(retention.into())).unwrap();
-    let (metadata, mode) = (&[0; 30_000], OffsetCommitMode::Overwrite);
+    let (metadata, mode) = (&vec![0; 30_000], OffsetCommitMode::Overwrite);
     let commit = || Command::CommitOffset { group: "g", log: "k", offset: 5, metadata, mode };
     let [first, few, many, few_again] = [1, 10, 150, 10].map(|count| {
         simulation.advance(Duration::from_secs(1));
