@@ -479,7 +479,8 @@ impl Ledger {
             used_bytes - self.idle_bytes
         } else if purpose != Purpose::Receive {
             // Many light clients must not all decode, and then have nothing left to finish with.
-            let least_bytes = if purpose == Purpose::Decode { 64 * bytes } else { 0 };
+            let least_bytes =
+                if purpose == Purpose::Decode { self.clients.len().min(64) * bytes } else { 0 };
             used_bytes
                 + client_bytes.max(least_bytes).min(2 * unit)
                 + (connection_bytes / 2).min(unit)
