@@ -26,8 +26,8 @@ use client::{Client, Format, Sources};
 /// The memory that a decoded record may occupy before it is converted to JSON.
 const MAX_DECODED_BYTES: usize = 32 << 20;
 
-/// The total size of the sources of the cached schemas.
-const MAX_CACHED_BYTES: usize = 8 << 20;
+/// The total size of the sources of the cached schemas. Compiled, they take 40 times as much.
+const MAX_CACHED_BYTES: usize = 2 << 20;
 
 /// How long failed lookups are remembered.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
