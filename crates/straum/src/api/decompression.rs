@@ -35,11 +35,10 @@ pub async fn run_decompression<T: Send + 'static>(
     loop {
         limit_bytes = (GROWTH * limit_bytes).clamp(MIN_LIMIT_BYTES, max_bytes);
         memory.grow(BUFFERS * limit_bytes).await?;
-        let work = Arc::clone(&work);
-        let attempt = run_blocking(move || {
-            let decompressor = Decompressor::new(limit_bytes);
-            (work(&decompressor), decompressor.has_hit_limit())
-        });
+        // The memory is released only when the work ends, even if its connection is evicted.
+        let (work, requester) = (Arc::clone(&work), Arc::new(()));
+        let decompressor = Decompressor::new(limit_bytes).cancel_with(&requester);
+        let attempt = run_blocking(move || (work(&decompressor), decompressor.has_hit_limit()));
         let (output, has_hit_limit) = attempt.await?;
         memory.resize(held_bytes);
         if has_hit_limit && limit_bytes == max_bytes {
@@ -51,5 +50,36 @@ pub async fn run_decompression<T: Send + 'static>(
         if !has_hit_limit || limit_bytes == max_bytes {
             return Ok(output);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Barrier, mpsc};
+
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::limits::memory::{MemoryBudget, PinnedMemory};
+    use crate::protocol::batch::HEADER_BYTES;
+    use crate::protocol::compression::Codec;
+
+    #[tokio::test]
+    async fn work_stops_when_its_request_is_dropped() {
+        let account =
+            MemoryBudget::new(64 << 20, PinnedMemory::default()).open_account(String::new(), 1);
+        let (memory, barrier) = (account.empty_reservation(), Arc::new(Barrier::new(2)));
+        let ((sender, results), dropped) = (mpsc::channel(), Arc::clone(&barrier));
+        let request = run_decompression(&memory, 1, move |decompressor| {
+            dropped.wait();
+            let compressed =
+                Codec::Gzip(9).recompress_unless(&[0; HEADER_BYTES], b"records", || {
+                    decompressor.is_canceled()
+                });
+            sender.send((decompressor.check_size(1).is_ok(), compressed.is_ok()))
+        });
+        assert!(request.now_or_never().is_none());
+        barrier.wait();
+        assert_eq!(results.recv(), Ok((false, false)));
     }
 }

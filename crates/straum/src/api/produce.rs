@@ -560,7 +560,8 @@ fn validate_batch(
     });
     let recompressed = codec
         .map(|codec| {
-            decompressor.check_size(records.len()).and_then(|()| codec.recompress(&bytes, &records))
+            decompressor.check_size(records.len())?;
+            codec.recompress_unless(&bytes, &records, || decompressor.is_canceled())
         })
         .transpose();
     let recompressed = recompressed.map_err(|_| TOO_LARGE_TO_CONVERT)?.map(Bytes::from);

@@ -20,6 +20,9 @@ const SNAPPY_BLOCK_BYTES: usize = 32 * 1024;
 /// The base-2 logarithm of the gzip window size, in bytes: the default, and the maximum.
 const GZIP_WINDOW_BITS: u8 = 15;
 
+/// The input that gzip compresses between two checks for cancellation, in bytes.
+const GZIP_STEP_BYTES: usize = 128 * 1024;
+
 /// A compression codec for record batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Codec {
@@ -72,9 +75,23 @@ impl Codec {
     /// # Errors
     /// Fails if compression fails or the result is too large.
     pub fn recompress(self, batch: &[u8], records: &[u8]) -> io::Result<Vec<u8>> {
+        self.recompress_unless(batch, records, || false)
+    }
+
+    /// Like [`recompress`](Self::recompress), but gzip, which can take seconds for each megabyte, stops
+    /// once `is_canceled` returns true.
+    ///
+    /// # Errors
+    /// Also fails if it has stopped.
+    pub fn recompress_unless(
+        self,
+        batch: &[u8],
+        records: &[u8],
+        is_canceled: impl Fn() -> bool,
+    ) -> io::Result<Vec<u8>> {
         let compressed = match self {
             Self::Uncompressed => return rebuild_with_records(batch, self.id(), records),
-            Self::Gzip(level) => compress_gzip(records, Compression::new(level))?,
+            Self::Gzip(level) => compress_gzip(records, Compression::new(level), is_canceled)?,
             Self::Snappy => compress_snappy(records)?,
             Self::Lz4 => {
                 let mut encoder = FrameEncoder::new(Vec::new());
@@ -93,20 +110,26 @@ thread_local! {
         RefCell::new(Compress::new_gzip(Compression::default(), GZIP_WINDOW_BITS));
 }
 
-fn compress_gzip(records: &[u8], level: Compression) -> io::Result<Vec<u8>> {
+fn compress_gzip(
+    records: &[u8],
+    level: Compression,
+    is_canceled: impl Fn() -> bool,
+) -> io::Result<Vec<u8>> {
     GZIP_ENCODER.with_borrow_mut(|encoder| {
         encoder.reset();
         encoder.set_level(level)?;
         let mut compressed = Vec::new();
-        loop {
+        while !is_canceled() {
             compressed.reserve(64 + records.len() / 8);
             let rest = &records[lossless_cast(encoder.total_in())..];
-            if encoder.compress_vec(rest, &mut compressed, FlushCompress::Finish)?
-                == Status::StreamEnd
-            {
+            let (input, flush) = rest
+                .get(..GZIP_STEP_BYTES)
+                .map_or((rest, FlushCompress::Finish), |step| (step, FlushCompress::None));
+            if encoder.compress_vec(input, &mut compressed, flush)? == Status::StreamEnd {
                 return Ok(compressed);
             }
         }
+        Err(io::ErrorKind::Interrupted.into())
     })
 }
 
@@ -119,4 +142,25 @@ fn compress_snappy(records: &[u8]) -> io::Result<Vec<u8>> {
         stream.extend(block);
     }
     Ok(stream)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::io::Read;
+
+    use super::*;
+
+    #[test]
+    fn gzip_stops_within_a_batch_and_leaves_nothing_in_the_next() {
+        for length in [1, GZIP_STEP_BYTES, 2 * GZIP_STEP_BYTES + 1] {
+            let (has_started, other) = (Cell::new(false), vec![7; 2 * GZIP_STEP_BYTES]);
+            compress_gzip(&other, Compression::best(), || has_started.replace(true)).unwrap_err();
+            let (mut records, mut decoded) = (vec![0; length], Vec::new());
+            fastrand::Rng::with_seed(1).fill(&mut records);
+            let compressed = compress_gzip(&records, Compression::fast(), || false).unwrap();
+            flate2::read::GzDecoder::new(&*compressed).read_to_end(&mut decoded).unwrap();
+            assert!(decoded == records);
+        }
+    }
 }

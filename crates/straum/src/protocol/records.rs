@@ -10,6 +10,7 @@ use std::cell::{Cell, RefCell};
 use std::io::{self, Cursor, Read};
 use std::mem;
 use std::ops::Range;
+use std::sync::{Arc, Weak};
 
 use flate2::bufread::GzDecoder;
 use zstd::zstd_safe::{self, DCtx};
@@ -73,6 +74,7 @@ pub struct Decompressor {
     /// The size that was checked last, in bytes: how far a failed batch got.
     checked_bytes: Cell<usize>,
     has_hit_limit: Cell<bool>,
+    requester: Option<Weak<()>>,
 }
 
 impl Decompressor {
@@ -84,7 +86,19 @@ impl Decompressor {
             total_bytes: Cell::new(0),
             checked_bytes: Cell::new(0),
             has_hit_limit: Cell::new(false),
+            requester: None,
         }
+    }
+
+    /// Makes all further work fail once `requester` has been dropped.
+    #[must_use]
+    pub fn cancel_with(self, requester: &Arc<()>) -> Self {
+        Self { requester: Some(Arc::downgrade(requester)), ..self }
+    }
+
+    /// Returns whether nobody waits for the result any more.
+    pub fn is_canceled(&self) -> bool {
+        self.requester.as_ref().is_some_and(|requester| requester.strong_count() == 0)
     }
 
     /// Returns whether anything has exceeded the size limit.
@@ -95,10 +109,10 @@ impl Decompressor {
     /// Checks a size against the limit.
     ///
     /// # Errors
-    /// Fails with [`io::ErrorKind::FileTooLarge`] if it exceeds the limit.
+    /// Fails with [`io::ErrorKind::FileTooLarge`] if it exceeds the limit, or the work is canceled.
     pub fn check_size(&self, bytes: usize) -> io::Result<()> {
         self.checked_bytes.set(bytes);
-        if bytes <= self.max_bytes {
+        if bytes <= self.max_bytes && !self.is_canceled() {
             return Ok(());
         }
         self.has_hit_limit.set(true);
