@@ -67,7 +67,7 @@ impl StateSize {
 
     /// The most that an in-flight record of a share group takes, in bytes: a run and a lock of its
     /// own. A locked record is charged that much, since an acknowledgement can split its run.
-    pub const IN_FLIGHT_RECORD_BYTES: u64 = 192;
+    pub const IN_FLIGHT_RECORD_BYTES: u64 = 224;
 
     /// The least that an item of an open transaction takes, in bytes.
     pub const MIN_TRANSACTION_ITEM_BYTES: u64 = TRANSACTION_LOG_BYTES;

@@ -21,6 +21,8 @@ pub struct SharePartition {
     /// The unfinished records, by first offset. Invariant: they are disjoint and below
     /// `next_offset`, and adjacent runs differ.
     runs: BTreeMap<Offset, ShareRun>,
+    /// The session and first offset of each locked run, so that closing a session visits no others.
+    locked: BTreeSet<(u64, Offset)>,
     /// The number of records in `runs`, and of those that are available.
     in_flight: u64,
     available: u64,
@@ -69,6 +71,11 @@ impl ShareRun {
     /// Returns the number of records.
     pub fn count(&self) -> u64 {
         self.offsets.end - self.offsets.start
+    }
+
+    fn lock_key(&self) -> Option<(u64, Offset)> {
+        let RecordState::Acquired(lock) = &self.state else { return None };
+        Some((lock.session, self.offsets.start))
     }
 
     fn available_count(&self) -> u64 {
@@ -208,7 +215,8 @@ impl SharePartition {
         let (mut acquired, mut result) = (0_u64, Ok(()));
         let affordable = self.affordable_count(allowance);
         // Beyond the budget, no record may be passed over, since that would split its run.
-        let mut only_offset = (allowance == 0).then(|| self.first_available(0));
+        // One is affordable only if all runs are available, so the search ends at the first.
+        let mut only_offset = (allowance == 0 && affordable > 0).then(|| self.first_available(0));
         for (offsets, transition) in ranges.iter() {
             let count = offsets.end - offsets.start;
             if matches!(transition, Transition::Acquire(_)) {
@@ -301,11 +309,18 @@ impl SharePartition {
                 self.weight -= run.weight();
                 run.offsets.end = at;
                 self.weight += run.weight() + rest.weight();
+                self.locked.extend(rest.lock_key());
                 self.runs.insert(at, rest);
             }
         }
         let runs = self.runs.extract_if(offsets.clone(), |_, _| true).map(|(_, run)| run);
         let runs: Vec<_> = runs.collect();
+        for key in runs.iter().filter_map(ShareRun::lock_key) {
+            self.locked.remove(&key);
+        }
+        if self.locked.is_empty() {
+            self.locked.clear(); // Frees the root node.
+        }
         self.in_flight -= runs.iter().map(ShareRun::count).sum::<u64>();
         self.available -= runs.iter().map(ShareRun::available_count).sum::<u64>();
         self.weight -= runs.iter().map(ShareRun::weight).sum::<u64>();
@@ -327,8 +342,12 @@ impl SharePartition {
         let merges_after = self.runs.get(&end).is_some_and(is_equal);
         let after = if merges_after { self.runs.remove(&end) } else { None };
         self.weight -= after.as_ref().map_or(0, ShareRun::weight);
+        if let Some(key) = after.as_ref().and_then(ShareRun::lock_key) {
+            self.locked.remove(&key);
+        }
         run.offsets = start..after.map_or(end, |after| after.offsets.end);
         self.weight += run.weight();
+        self.locked.extend(run.lock_key());
         self.runs.insert(start, run);
     }
 }
@@ -398,7 +417,14 @@ impl State {
                 })
             }
             ShareAction::Release { locks, rules } => self.change_share_partition(&key, |share| {
-                let held = share.runs().filter(|run| run.is_locked_by(locks));
+                let (first, last) = match locks {
+                    LockSelector::Session(session) => (session, session),
+                    LockSelector::UpTo(_) => (0, u64::MAX),
+                };
+                let candidates = share.locked.range((first, 0)..=(last, Offset::MAX));
+                let held = candidates
+                    .map(|(_, start)| &share.runs[start])
+                    .filter(|run| run.is_locked_by(locks));
                 let held: Vec<_> =
                     held.map(|run| (run.offsets.clone(), Transition::Release)).collect();
                 Ok(share.apply(held, None, rules))
