@@ -137,18 +137,12 @@ impl LoopDisk {
         self.stall_thread = None;
     }
 
-    /// Creates or removes the ballast file to match `self.full`. Also needed after a power failure,
-    /// which can undo either change.
+    /// Fills or empties the ballast file to match `self.full`. Also needed after a power failure,
+    /// which can undo either change. Removing the file would free nothing while a child has it open.
     fn update_ballast(&self) -> io::Result<()> {
-        let ballast = self.mount_point.join("ballast");
-        if self.full {
-            return allocate_free_space(&File::create(ballast)?);
-        }
-        if ballast.exists() {
-            fs::remove_file(ballast)?;
-            File::open(&self.mount_point)?.sync_all()?; // ext4 reuses freed space only after an fsync
-        }
-        Ok(())
+        let ballast = File::create(self.mount_point.join("ballast"))?;
+        // ext4 reuses freed space only after an fsync.
+        if self.full { allocate_free_space(&ballast) } else { ballast.sync_all() }
     }
 
     fn mount(&self) -> io::Result<()> {
@@ -292,8 +286,14 @@ mod tests {
         assert_eq!(write().unwrap_err().kind(), io::ErrorKind::StorageFull);
         disk.cut_power(|| Ok(())).unwrap();
         assert_eq!(write().unwrap_err().kind(), io::ErrorKind::StorageFull);
+        // A child process that has yet to exec can hold the file like this.
+        let ballast = File::open(disk.mount_point.join("ballast")).unwrap();
         disk.release_filled_space().unwrap();
-        disk.cut_power(|| Ok(())).unwrap();
+        disk.cut_power(|| {
+            drop(ballast);
+            Ok(())
+        })
+        .unwrap();
         write().unwrap();
         drop(disk);
         fs::remove_dir_all(dir).unwrap();
