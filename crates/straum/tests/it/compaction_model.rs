@@ -284,6 +284,39 @@ fn compact_similar_records(batches: u64, step_ms: i64) -> (usize, Vec<usize>) {
 }
 
 #[test]
+fn truncation_between_two_short_reads_does_not_retain_an_obsolete_record() {
+    /// Ends each read at the next of these offsets.
+    struct ShortReads(MemoryLog, std::array::IntoIter<u64, 3>);
+    impl CompactableLog for ShortReads {
+        fn read(&mut self, from: u64) -> io::Result<Option<LogSlice>> {
+            let mut slice = self.0.read(from)?.unwrap();
+            slice.records.truncate_from(self.1.next().unwrap_or(u64::MAX));
+            Ok(Some(slice))
+        }
+
+        fn append(&mut self, batches: Vec<CompactedBatch>) -> io::Result<()> {
+            self.0.append(batches)
+        }
+    }
+    let mut log = MemoryLog { truncation: Some((3, 2)), ..MemoryLog::new(u64::MAX) };
+    for (offset, key) in (0..).zip([1, 1, 2]) {
+        append(&mut log.engine, "l", &build_batch(0, &[(key, 5)], offset).0, 1, 0);
+    }
+    let plan = PassPlan {
+        end: 3,
+        prefix_end: 0,
+        tombstone_horizon: 0,
+        retained_times: None,
+        temp_dir: env::temp_dir(),
+    };
+    let mut log = ShortReads(log, [2, 3, 1].into_iter());
+    run_pass(&mut log, &plan).unwrap();
+    assert!(log.0.install_prefix(3));
+    let stored = read(&log.0.engine, 2, u64::MAX).unwrap();
+    assert_eq!(base_offset(&stored.iter().next().unwrap()), 2);
+}
+
+#[test]
 fn similar_records_stay_compressed_together() {
     let (before, after) = compact_similar_records(2, 0);
     assert!(after.iter().sum::<usize>() < before * 11 / 10, "{before} became {after:?}");

@@ -168,11 +168,11 @@ fn read_between(
     while next < to
         && let Some(LogSlice { mut records, .. }) = log.read(next)?
     {
-        records.truncate_from(to);
-        let Some(end) = records.next_offset() else { break };
         if records.iter().next().is_some_and(|first| first.offset > next) {
             slices.clear(); // The earlier batches were deleted in the meantime.
         }
+        records.truncate_from(to);
+        let Some(end) = records.next_offset() else { break };
         next = end;
         slices.push(records);
     }
