@@ -712,6 +712,18 @@ impl<'a> Replay<'a> {
         self.findings.has_unknown_losses |= self.is_degraded && !self.unnamed_ends.is_empty();
         if self.findings.has_unknown_losses {
             self.reserve_known_offsets();
+        } else if !self.findings.lost_entries.is_empty() {
+            // A topic whose deletion is lost returns without its logs, but with its groups.
+            for (name, end) in self
+                .consumed_offsets()
+                .filter(|(name, _)| {
+                    owning_partition(name).is_some() && self.state.logs.get(name).is_none()
+                })
+                .collect::<Vec<_>>()
+            {
+                self.reserve_offsets(&name, end);
+            }
+            self.publish();
         }
         self.restore_remaining_prefixes();
         self.forget_undecided_transactions();
@@ -738,15 +750,19 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Extends the logs to what consumers have reached, to what is reported as lost, to their last
-    /// indexed abort, and to what was compacted.
-    fn reserve_known_offsets(&mut self) {
+    /// Returns each offset that a group has reached, with the name of its log.
+    fn consumed_offsets(&self) -> impl Iterator<Item = (String, Offset)> {
         let commits = self.state.committed_offsets.iter_from(Box::default());
         let commits = commits.map(|(key, stored)| (key, stored.offset));
         let shares = self.state.shares.range(..).map(|(key, share)| (key, share.next_offset()));
-        let ends = commits
+        commits
             .chain(shares)
-            .filter_map(|(key, end)| Some((split_offset_key(key)?.1.to_owned(), end)));
+            .filter_map(|(key, end)| Some((split_offset_key(key)?.1.to_owned(), end)))
+    }
+
+    /// Extends the logs to what consumers have reached, to what is reported as lost, to their last
+    /// indexed abort, and to what was compacted.
+    fn reserve_known_offsets(&mut self) {
         let lost = self.state.logs.iter().filter_map(|(name, log)| {
             Some((name.to_owned(), self.findings.holes.get(&log.id)?.last()?.end))
         });
@@ -754,7 +770,7 @@ impl<'a> Replay<'a> {
             // An entry's timestamp field holds the offset of the control record.
             Some((name.strip_suffix(ABORTED_INDEX_SUFFIX)?.to_owned(), index.max_time_ms() + 1))
         });
-        for (name, end) in ends.chain(lost).chain(aborts).collect::<Vec<_>>() {
+        for (name, end) in self.consumed_offsets().chain(lost).chain(aborts).collect::<Vec<_>>() {
             self.reserve_offsets(&name, end);
         }
         let prefixes = self.state.logs.iter().filter_map(|(name, prefix)| {

@@ -636,6 +636,36 @@ fn share_partitions_survive_snapshots_copies_and_repairs() {
 }
 
 #[test]
+fn groups_of_a_topic_whose_deletion_is_lost_skip_no_new_records() {
+    let (location, mut journal, _) = populate(false, 1, 0);
+    let (log, action) = (&topic_log(1, 0), ShareAction::Seek { offset: 3, if_absent: false });
+    (0..3).for_each(|_| _ = journal.append(log, b"p0"));
+    let seek = Command::Share(ShareCommand { group: "g", log, action });
+    let newest_segment = || location.files().into_keys().rfind(|name| name.contains(".sorted"));
+    for command in [seek, Command::DeleteTopic { register: "topic/t1" }] {
+        let before = newest_segment();
+        journal.write(&[command]);
+        while newest_segment() == before {
+            journal.append(&topic_log(2, 0), &[b'p'; 100]);
+            journal.finish_maintenance();
+        }
+    }
+    journal.shut_down();
+    let mut files = location.files();
+    let name = newest_segment().unwrap();
+    files.remove(&format!("{}.wal", &name[..20]));
+    let bytes = files.get_mut(&name).unwrap();
+    let pos = bytes.windows(7).rposition(|window| window == b"topic/t").unwrap();
+    bytes[pos] ^= 1;
+    let corrupt = Location::new(false, &files);
+
+    repair(&corrupt);
+
+    assert_eq!(verify(&corrupt).damage, []);
+    assert_eq!(corrupt.start(false).unwrap().append(log, b"p0"), 3);
+}
+
+#[test]
 fn copy_reclaims_deleted_payloads_and_omits_registers() {
     for to_bucket in [false, true] {
         let (source, mut journal, _) = populate(false, 4, 60);
