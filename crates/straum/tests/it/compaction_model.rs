@@ -317,6 +317,24 @@ fn truncation_between_two_short_reads_does_not_retain_an_obsolete_record() {
 }
 
 #[test]
+fn record_without_timestamp_does_not_expire_with_an_older_one_that_it_is_merged_with() {
+    let mut log = MemoryLog::new(u64::MAX);
+    let mixed = compressed_batch(0, &[(-1, Some("fresh"), Some("v")), (900, Some("k"), Some("v"))]);
+    append(&mut log.engine, "l", &mixed, 2, 900);
+    append(&mut log.engine, "l", &compressed_batch(0, &[(5, Some("k"), Some("v"))]), 1, 5);
+    let plan = PassPlan {
+        end: 3,
+        prefix_end: 0,
+        tombstone_horizon: 0,
+        retained_times: Some(100..=900),
+        temp_dir: env::temp_dir(),
+    };
+    run_pass(&mut log, &plan).unwrap();
+    assert!(log.install_prefix(3));
+    assert_eq!(read(&log.engine, 0, u64::MAX).unwrap().iter().next().unwrap().time_ms, 900);
+}
+
+#[test]
 fn similar_records_stay_compressed_together() {
     let (before, after) = compact_similar_records(2, 0);
     assert!(after.iter().sum::<usize>() < before * 11 / 10, "{before} became {after:?}");

@@ -196,8 +196,7 @@ impl BatchRewriter {
         let codec = Codec::from_id(open.header.compression).ok_or(io::ErrorKind::Unsupported)?;
         let batch =
             codec.recompress(&encode_header(&open.header, open.last_offset_delta()), &open.body)?;
-        let time_ms = open.header.max_time_ms.try_into().unwrap_or(open.times_ms[1]);
-        self.push_batch(batch, open.offsets[0]..open.offsets[1] + 1, time_ms)
+        self.push_batch(batch, open.offsets[0]..open.offsets[1] + 1, open.times_ms[1])
     }
 
     /// Appends a batch that spans `offsets`, and also covers the gap before them. A gap that is too
