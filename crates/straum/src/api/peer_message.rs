@@ -27,13 +27,14 @@ pub(crate) async fn handle(call: &ApiCall, session: &mut Session) -> Option<Pend
     };
     let is_introduction = connection.is_first_message();
     let message = connection.verify(&call.body)?;
-    if let Some(lease) = session.lease.take() {
-        lease.release();
-    }
     if is_introduction && let Some(delegation) = Delegation::decode(&message) {
         let response = delegation.accept(&call.server, session)?;
         call.scope.memory.account().set_client(session.client.account_name());
         return Some(respond(call, response.as_bytes()));
+    }
+    // A delegated connection keeps its lease, because a console user can abandon any number.
+    if let Some(lease) = session.lease.take() {
+        lease.release();
     }
     let received = broker.receive_from_peer(
         (connection.initiator, connection.secret),

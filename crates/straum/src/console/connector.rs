@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::io::{duplex, split};
+use tokio::io::{AsyncReadExt, duplex, join, split};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::delegation::{Delegation, REJECTION, Report, ReportQuery};
@@ -75,10 +75,17 @@ impl UserConnector {
     }
 
     fn connect_in_process(&self) -> Box<dyn Stream> {
-        let (near, far) = duplex(BUFFER_BYTES);
+        let ((requests, input), (responses, far)) = (duplex(BUFFER_BYTES), duplex(BUFFER_BYTES));
         let (server, session) = (Arc::clone(&self.server), Session::new(self.identity.clone()));
-        tokio::spawn(async move { connection::serve(&server, split(far), session).await });
-        Box::new(near)
+        // No limit counts this connection, so it must end with its call, even if it is not reading.
+        let (mut closed, output) = split(far);
+        tokio::spawn(async move {
+            tokio::select! {
+                _ = connection::serve(&server, (input, output), session) => {}
+                _ = closed.read_u8() => {}
+            }
+        });
+        Box::new(join(responses, requests))
     }
 
     /// Returns a delegated connection to another broker, and its response to the delegation.

@@ -33,6 +33,7 @@ use crate::common::{
     Client, NON_IDEMPOTENT, batch, batch_from_body, group_id, in_memory_server,
     offset_commit_request, server_with_super_user, str_bytes, topic_name,
 };
+use crate::memory_budget::wait_until;
 use crate::tls::CertificateAuthority;
 use crate::transactions::TxnProducer;
 
@@ -549,4 +550,20 @@ async fn lag_of_open_transaction_or_of_markers_is_not_a_stuck_consumer() {
     assert_eq!(cause().await, "markers");
     client.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
     assert_eq!(cause().await, "stuck");
+}
+
+#[tokio::test]
+async fn canceled_query_does_not_keep_waiting_for_memory() {
+    let server = in_memory_server();
+    let (tab, budget) = (BrowserTab::open(&server).await, &server.limits.memory);
+    let held = ["a", "b"].map(|client| budget.open_account(client.into(), 1).empty_reservation());
+    for memory in &held {
+        memory.resize(budget.capacity_bytes());
+    }
+    let query = json!({ "topic": "t" });
+    tokio::select! {
+        response = tab.try_call("topic", &query) => panic!("{response:?}"),
+        () = wait_until(|| budget.has_waiters()) => {}
+    }
+    wait_until(|| !budget.has_waiters()).await;
 }

@@ -50,7 +50,7 @@ fn batch_of(bytes: usize) -> Bytes {
     batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(bytes))])
 }
 
-async fn wait_until(condition: impl Fn() -> bool) {
+pub(crate) async fn wait_until(condition: impl Fn() -> bool) {
     let waiting = async {
         while !condition() {
             sleep(Duration::from_millis(5)).await;
