@@ -199,9 +199,8 @@ impl ClusterLoop {
             self.journal_lead_ms -= lag_ms;
             broker.now.time_ms += lag_ms;
             broker.skipped_ms += lag_ms;
-            for since_ms in broker.resumed_at_ms.iter_mut().chain(&mut broker.serving_since_ms) {
-                *since_ms += lag_ms;
-            }
+            broker.resumed_at_ms = broker.resumed_at_ms.map(|at_ms| at_ms + lag_ms);
+            broker.serving_since_ms = None; // Active producers now seem idle.
             broker.set_time(now);
         }
     }
