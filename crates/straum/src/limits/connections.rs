@@ -181,7 +181,8 @@ impl ConnectionLimit {
     }
 }
 
-/// The connections of one broker. Those from other brokers stop counting once they authenticate.
+/// The connections of one broker. Those from other brokers stop counting once they authenticate,
+/// unless they are for a console user.
 #[derive(Debug)]
 pub struct Connections {
     /// Locked, so that checking a host's limit and admitting its connection is one step.

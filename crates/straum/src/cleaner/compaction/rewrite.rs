@@ -36,7 +36,7 @@ pub struct CompactedBatch {
     pub bytes: Vec<u8>,
     /// The number of offsets from the end of the previous batch through this batch's last record.
     pub count: u32,
-    /// The maximum timestamp, in milliseconds since the Unix epoch.
+    /// The maximum time, in Unix milliseconds. A record without a timestamp has its source batch's.
     pub time_ms: u64,
 }
 
