@@ -187,7 +187,7 @@ pub(super) async fn find_by_timestamp(
     let (mut from, target) = (0, SearchTarget::Time(time_ms));
     loop {
         match search_and_scan(call, partition, from, target, Some(time_ms)).await? {
-            // Only the batch at the log start offset, or an empty one, can lack the record.
+            // Only the batch at the log start offset, or a compacted one, can lack the record.
             Ok(Some(ScannedBatch { found: None, next_offset })) => from = next_offset,
             result => {
                 return Ok(result.map(|batch| batch.and_then(|it| it.found).unwrap_or(NOT_FOUND)));

@@ -412,7 +412,7 @@ fn broker_follows_the_time_of_the_cluster_after_a_suspension_but_not_beyond_its_
         simulation.advance(Duration::from_secs(2));
         simulation.suspend(2, Duration::from_secs(20));
         simulation.advance(Duration::from_secs(25));
-        assert!(simulation.read_broker_state(2, straum::broker::Broker::serving_ms) <= 5_000);
+        assert!(simulation.read_broker_state(2, Broker::serving_ms) <= 5_000);
         for jump_ms in [0, 60 * MINUTE_MS] {
             let time_ms = simulation.wait_for({
                 let (peer, suspended) = (peer.clone(), suspended.clone());
