@@ -6,14 +6,13 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::hash::BuildHasher;
 use std::mem;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use foldhash::fast::FixedState;
 use straum_engine::{Command, Outcome, RequestToken, StateSize, TransactionGrowth, WriteBatch};
 
 use crate::broker::handle::BrokerError;
 use crate::broker::{Broker, CompletionCallback, JournalBackend, WriteError, WriteResult};
+use crate::limits::memory::PinnedMemory;
 use crate::metadata::registers::{ACL_PREFIX, QUOTA_PREFIX, QUOTAS_VERSION, REVOCATIONS};
 
 /// The last eighth of the limit is a reserve, which senders can use only in rations.
@@ -58,7 +57,7 @@ pub(super) struct Admission {
     /// The last proposal that changes offsets, by [`group_bucket`].
     last_offset_writes: HashMap<u16, RequestToken>,
     /// The size of the redundant write batches that wait for a read barrier.
-    unconfirmed_bytes: Arc<AtomicUsize>,
+    unconfirmed: PinnedMemory,
     next_warning_ms: u64,
 }
 
@@ -249,17 +248,14 @@ impl Broker {
     /// Returns whether a write batch repeats recent offset commits, and no earlier write that could
     /// change those offsets is in flight.
     pub(super) fn is_redundant(&self, batch: &WriteBatch) -> bool {
-        batch.target_groups().next().is_some()
-            && self.admission.unconfirmed_bytes.load(Ordering::Relaxed) < MAX_UNCONFIRMED_BYTES
-            && {
-                let refresh_ms =
-                    self.image.broker_configs().offsets_retention_ms() / REFRESH_DIVISOR;
-                self.engine()
-                    .repeats_offset_commits(batch, self.now.time_ms.saturating_sub(refresh_ms))
-                    && !batch
-                        .target_groups()
-                        .any(|it| self.admission.may_have_offset_write_in_flight(it))
-            }
+        if batch.target_groups().next().is_none()
+            || self.admission.unconfirmed.bytes() >= MAX_UNCONFIRMED_BYTES
+        {
+            return false;
+        }
+        let refresh_ms = self.image.broker_configs().offsets_retention_ms() / REFRESH_DIVISOR;
+        self.engine().repeats_offset_commits(batch, self.now.time_ms.saturating_sub(refresh_ms))
+            && !batch.target_groups().any(|it| self.admission.may_have_offset_write_in_flight(it))
     }
 
     /// Completes a [redundant](Self::is_redundant) write batch as a linearizable read. It succeeds
@@ -273,11 +269,9 @@ impl Broker {
         let JournalBackend::Cluster(cluster) = &mut self.journal else {
             return self.completions.push(Box::new(move || callback(Ok(outcomes))));
         };
-        let (batch, unconfirmed_bytes) =
-            (batch.clone(), Arc::clone(&self.admission.unconfirmed_bytes));
-        unconfirmed_bytes.fetch_add(batch.size_bytes(), Ordering::Relaxed);
+        let (batch, pinned) = (batch.clone(), self.admission.unconfirmed.track(batch.size_bytes()));
         let confirm = move |broker: Result<&Self, BrokerError>| -> CompletionCallback {
-            unconfirmed_bytes.fetch_sub(batch.size_bytes(), Ordering::Relaxed);
+            drop(pinned);
             let result = match broker {
                 Ok(broker) if broker.engine().repeats_offset_commits(&batch, 0) => Ok(outcomes),
                 Ok(_) => Err(WriteError::Conflict),

@@ -106,9 +106,9 @@ pub enum ReserveError {
     TimedOut(usize),
 }
 
-/// The size of replaced versions of topics and group configs, which only the requests that have
-/// read them keep alive. No request can reserve it, because it does not know what will be
-/// replaced while it waits.
+/// Counts memory that waiting requests keep alive, but have not reserved. The budget uses one for
+/// replaced versions of topics and group configs: a request does not know what will be replaced
+/// while it waits.
 #[derive(Clone, Debug, Default)]
 pub struct PinnedMemory(Arc<AtomicUsize>);
 
@@ -121,6 +121,11 @@ impl PinnedMemory {
     pub fn track(&self, bytes: usize) -> PinGuard {
         self.0.fetch_add(bytes, Ordering::Relaxed);
         PinGuard(self.clone(), bytes)
+    }
+
+    /// Returns the total of the live guards, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
     }
 }
 
@@ -244,6 +249,13 @@ enum Purpose {
     Receive,
 }
 
+impl Purpose {
+    /// Returns whether the request has been received, and so holds memory while it waits.
+    fn is_in_progress(self) -> bool {
+        self != Self::Receive
+    }
+}
+
 /// Each client has a queue for each purpose, with smaller requests first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct WaiterKey {
@@ -362,7 +374,7 @@ impl MemoryBudget {
     /// # Errors
     /// Fails while earlier ones have pinned over a quarter of the budget's size.
     pub fn check_may_wait(&self) -> Result<(), ReserveError> {
-        let has_room = self.pinned.0.load(Ordering::Relaxed) <= self.capacity_bytes / 4;
+        let has_room = self.pinned.bytes() <= self.capacity_bytes / 4;
         has_room.then_some(()).ok_or(ReserveError::TooMuchPinned)
     }
 
@@ -461,7 +473,7 @@ impl Ledger {
         let Claim { key, min_bytes, .. } = self.claim?;
         let ((claimant, _), held_bytes) =
             (self.waiters.get(&key)?, self.connections[connection].bytes);
-        let must_finish = purpose != Purpose::Receive && held_bytes >= min_bytes;
+        let must_finish = purpose.is_in_progress() && held_bytes >= min_bytes;
         (connection != claimant.connection && held_bytes + bytes >= min_bytes && !must_finish)
             .then(|| self.required_bytes(claimant.connection, key.purpose, claimant.bytes))
     }
@@ -477,7 +489,7 @@ impl Ledger {
             self.used_bytes - self.idle_bytes + client_bytes.min(2 * unit)
         } else if self.bystander_bytes(connection).is_some_and(|held| held + bytes <= unit) {
             used_bytes - self.idle_bytes
-        } else if purpose != Purpose::Receive {
+        } else if purpose.is_in_progress() {
             // Many light clients must not all decode, and then have nothing left to finish with.
             let least_bytes =
                 if purpose == Purpose::Decode { self.clients.len().min(64) * bytes } else { 0 };
@@ -547,7 +559,7 @@ impl Ledger {
         let now = Instant::now();
         for QueueHead { key: head, waiter, is_alone } in self.queue_heads() {
             let may_overdraw = |ledger: &Self, waiter: &Waiter| {
-                head.purpose != Purpose::Receive && ledger.may_overdraw(waiter, head.purpose, now)
+                head.purpose.is_in_progress() && ledger.may_overdraw(waiter, head.purpose, now)
             };
             if is_alone
                 && !self.fits(waiter.connection, head.purpose, waiter.bytes)
@@ -584,7 +596,7 @@ impl Ledger {
 
     /// Returns the waiters whose requests are in progress.
     fn stuck_waiters(&self) -> impl Iterator<Item = &Waiter> {
-        self.all_waiters().filter(|(key, _)| key.purpose != Purpose::Receive).map(|(_, it)| it)
+        self.all_waiters().filter(|(key, _)| key.purpose.is_in_progress()).map(|(_, it)| it)
     }
 
     fn may_overdraw(&self, waiter: &Waiter, purpose: Purpose, now: Instant) -> bool {
@@ -616,7 +628,7 @@ impl Ledger {
         let starving = || self.all_waiters().filter(|(_, it)| now >= it.since + STARVATION_TIMEOUT);
         // New requests would only add to the memory that those in progress are waiting for.
         let excludes_new =
-            starving().any(|(key, it)| key.purpose != Purpose::Receive && has_priority(it));
+            starving().any(|(key, it)| key.purpose.is_in_progress() && has_priority(it));
         let holder = self.overdrawn.and_then(|id| self.connections.get(id));
         let mut reasons = holder.iter().flat_map(|it| &it.blocked).map(|(_, it)| it.on);
         if reasons.any(|on| matches!(on, BlockedOn::LongPoll | BlockedOn::Client))
@@ -626,7 +638,7 @@ impl Ledger {
             self.overdrawn = None;
         }
         let candidates = self.all_waiters().filter(|(key, waiter)| {
-            (key.purpose != Purpose::Receive || !excludes_new)
+            (key.purpose.is_in_progress() || !excludes_new)
                 && self.may_overdraw(waiter, key.purpose, now)
         });
         let candidates = candidates.map(|(key, _)| *key);
@@ -977,7 +989,7 @@ impl Reservation {
             return Err(ReserveError::TooLarge(self.account.budget.max_request_bytes()));
         }
         if !self.try_acquire(purpose, bytes) {
-            if purpose != Purpose::Receive {
+            if purpose.is_in_progress() {
                 self.account.budget.check_may_wait()?;
             }
             Box::pin(self.wait(purpose, bytes)).await?;
@@ -995,18 +1007,17 @@ impl Reservation {
             let key = WaiterKey { client, purpose, size_class: bytes.ilog2(), ticket };
             let waiter = Waiter { connection: *id, bytes, since };
             ledger.waiters.insert(key, (waiter, sender));
-            if purpose != Purpose::Receive {
+            if purpose.is_in_progress() {
                 ledger.awaited_bytes = ledger.awaited_bytes.max(bytes);
             }
             ledger.serve_waiters(); // Memory may have been released since the first attempt.
             Queued { reservation: self, key, bytes }
         };
         // Requests that hold memory while they wait for more could otherwise deadlock.
-        let _blocked =
-            (purpose != Purpose::Receive).then(|| self.account.blocked(BlockedOn::Memory));
+        let _blocked = (purpose.is_in_progress()).then(|| self.account.blocked(BlockedOn::Memory));
         let mut interval = MIN_RECLAIM_INTERVAL;
         while timeout(interval, &mut granted).await.is_err() {
-            if purpose != Purpose::Receive && since.elapsed() >= GROWTH_TIMEOUT {
+            if purpose.is_in_progress() && since.elapsed() >= GROWTH_TIMEOUT {
                 return Err(ReserveError::TimedOut(bytes));
             }
             budget.lock().reclaim(Instant::now());

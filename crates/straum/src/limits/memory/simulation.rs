@@ -94,8 +94,7 @@ struct Connection {
 impl Connection {
     async fn serve(&self, requests: usize) -> Option<()> {
         let Self { account, workload, .. } = self;
-        let (_evictable, session) =
-            (account.blocked(BlockedOn::Broker), account.empty_reservation());
+        let _evictable = account.blocked(BlockedOn::Broker);
         let slots = &tokio::sync::Semaphore::new(workload.max_in_flight);
         let (queue, mut in_flight) = mpsc::unbounded_channel();
         let reading = async move {
@@ -109,11 +108,10 @@ impl Connection {
             Some(())
         };
         let writing = async {
+            let mut session = None;
             while let Some((memory, _slot)) = in_flight.recv().await {
                 self.handle(&memory).await?;
-                if session.bytes() == 0 && workload.session_bytes <= session.fair_share_bytes() {
-                    session.try_grow(workload.session_bytes);
-                }
+                session = session.or_else(|| account.try_reserve_spare(workload.session_bytes));
             }
             Some(())
         };
