@@ -13,7 +13,7 @@
 //!   request of a light client, if the requests in progress will release enough.
 //! - **Eviction.** While a request waits, a connection that holds memory at its client's pace is
 //!   closed if it has stalled, or if it is much heavier than the one that waits. A long poll is
-//!   ended instead.
+//!   ended instead. Light connections are closed only if together they fill most of the budget.
 //!
 //! Heartbeats must get through regardless, so a connection's requests are exempt from admission
 //! while they take no more memory than the connection itself. The connection limit leaves room for
@@ -29,7 +29,7 @@
 mod simulation;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BinaryHeap, HashMap, HashSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -652,6 +652,38 @@ impl Ledger {
         let lacking = self.queue_heads().into_iter().filter(|head| self.deficit_bytes(head) > 0);
         if let Some(lightest) = lacking.min_by_key(weigh) {
             self.evict_for(&lightest, weigh(&lightest), now);
+        }
+        self.evict_crowd(now);
+    }
+
+    /// Limits the total of the connections that [`evict_for`](Self::evict_for) may spare one by one,
+    /// once a request that would fit beside that limit has waited too long.
+    fn evict_crowd(&mut self, now: Instant) {
+        let unit = self.capacity_bytes / 16;
+        if !self.all_waiters().any(|(_, it)| {
+            now >= it.since + BUSY_CLIENT_TIMEOUT
+                && self.weights(it.connection).1 + it.bytes <= 4 * unit
+        }) {
+            return;
+        }
+        let (mut crowd, mut crowd_bytes) = (Vec::new(), 0);
+        for (id, connection) in self.connections.iter().filter(|(_, it)| !it.is_evicted) {
+            let waits_for = |on| connection.blocked.iter().any(|(_, it)| it.on == on);
+            crowd_bytes += connection.idle_bytes;
+            if ((1..=SMALL_BYTES).contains(&connection.bytes) || waits_for(BlockedOn::Client))
+                && waits_for(BlockedOn::Broker)
+                && !waits_for(BlockedOn::Memory)
+            {
+                crowd_bytes += connection.bytes;
+                crowd.push((self.weights(id), id));
+            }
+        }
+        let mut crowd = BinaryHeap::from(crowd);
+        while crowd_bytes > 10 * unit
+            && let Some(((_, bytes), id)) = crowd.pop()
+        {
+            crowd_bytes -= bytes + self.connections[id].idle_bytes;
+            self.evict(id);
         }
     }
 

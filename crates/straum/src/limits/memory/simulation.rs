@@ -256,3 +256,32 @@ async fn overload_by_well_behaved_hosts_does_not_starve_large_requests() {
         simulate(seed, &[Fleet { connections: hosts, hosts, workload }], 1 << 20).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn idle_connections_with_producer_histories_do_not_starve_large_requests() {
+    let connections = MemoryBudget::max_connections(CAPACITY_BYTES, CONNECTION_BYTES);
+    for (hosts, history_bytes) in [(2, 12_000), (connections, 12_000), (connections, 40_000)] {
+        let budget = MemoryBudget::new(CAPACITY_BYTES, PinnedMemory::default());
+        let mut idle = JoinSet::new();
+        for number in 0..CAPACITY_BYTES / (CONNECTION_BYTES + history_bytes) {
+            let account = budget.open_account((number % hosts).to_string(), CONNECTION_BYTES);
+            let history = account.empty_reservation();
+            history.resize(history_bytes);
+            idle.spawn(async move {
+                let _evictable = account.blocked(BlockedOn::Broker);
+                let _idle =
+                    (history.bytes() > SMALL_BYTES).then(|| account.blocked(BlockedOn::Client));
+                account.evicted().await;
+            });
+        }
+        let (workload, count) = (Workload::well_behaved([1 << 20, 1_000, 8 << 20]), idle.len());
+        let ends_at = Instant::now() + LOAD_TIME;
+        let producer = run_client(Arc::clone(&budget), "producer".into(), workload, 1, ends_at);
+        let longest = timeout(2 * LOAD_TIME, producer).await.unwrap();
+        assert!(
+            longest < 2 * BUSY_CLIENT_TIMEOUT,
+            "{longest:?}, {hosts} hosts, {history_bytes} bytes"
+        );
+        assert!(budget.usage().evictions < count as u64 / 2);
+    }
+}
