@@ -15,6 +15,7 @@ mod error;
 mod fields;
 mod groups;
 pub mod http;
+mod idempotency;
 pub mod listeners;
 mod messages;
 pub mod monitoring;
@@ -48,6 +49,7 @@ use crate::console::caller::Caller;
 use crate::console::connector::{Outages, UserConnector};
 use crate::console::error::{ConsoleError, Result};
 use crate::console::http::{ConnectionInfo, IsActing};
+use crate::console::idempotency::IdempotencyKeys;
 use crate::console::listeners::{AdmittedClient, ListenerInfo, admit_client};
 use crate::console::records::RecordReaders;
 use crate::console::sessions::{SessionStore, random_token};
@@ -113,6 +115,7 @@ struct ConsoleState {
     bodies: BodyMemory,
     query_turns: CallTurns,
     other_turns: CallTurns,
+    idempotency_keys: IdempotencyKeys,
 }
 
 /// Returns the console's routes. `listeners` are the broker's client listeners.
@@ -132,6 +135,7 @@ fn routes(
         bodies: BodyMemory::new(),
         query_turns: CallTurns::new(),
         other_turns: CallTurns::new(),
+        idempotency_keys: IdempotencyKeys::default(),
     };
     Router::new()
         .route("/", get(serve_index))
@@ -185,8 +189,14 @@ async fn handle_api_call(
             set_cookie("")
         }
         _ => {
-            let call =
-                Arc::clone(&console).call(admitted, cookie.to_owned(), endpoint, body, &is_acting);
+            let call = Arc::clone(&console).call(
+                admitted,
+                cookie.to_owned(),
+                endpoint,
+                &headers,
+                body,
+                &is_acting,
+            );
             let response = timeout(CALL_TIMEOUT, call).await;
             is_acting.set(false);
             response.map_err(|_| ConsoleError::unavailable(TIMEOUT_MESSAGE))??
@@ -224,6 +234,7 @@ impl ConsoleState {
         admitted: AdmittedClient,
         cookie: String,
         endpoint: String,
+        headers: &HeaderMap,
         body: Bytes,
         is_acting: &IsActing,
     ) -> Result<Response> {
@@ -232,7 +243,10 @@ impl ConsoleState {
         let user = self.sessions.find(&cookie, &self.server.broker.image());
         let turn = turns.take(user.as_deref().unwrap_or(&admitted.client.host)).await;
         // Only now, so that few connections are protected, and none of a client that must sign in.
-        is_acting.set(is_action && (user.is_some() || !admitted.must_sign_in));
+        if is_action && (user.is_some() || !admitted.must_sign_in) {
+            self.idempotency_keys.claim(headers)?;
+            is_acting.set(true);
+        }
         let call = async move {
             let _turn = turn;
             self.call_as_user(admitted, &cookie, &endpoint, &body).await

@@ -55,8 +55,8 @@ pub(super) struct ConnectionInfo {
     pub(super) has_tls: bool,
 }
 
-/// Whether a connection waits for the result of an action. If it were closed then, the browser would
-/// send the request again by itself.
+/// Whether a connection waits for the result of an action. If it were closed then, the user would
+/// not learn the result.
 #[derive(Clone, Debug, Default)]
 pub(super) struct IsActing(Arc<AtomicBool>);
 

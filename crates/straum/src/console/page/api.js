@@ -19,7 +19,7 @@ const POLLED = ['cluster', 'chart', 'topics', 'topic', 'groups', 'group']
 export async function callApi(endpoint, params = {}) {
   const response = await fetch('console/api/' + endpoint, {
     method: 'POST',
-    headers: { 'x-straum-token': csrfToken },
+    headers: { 'x-straum-token': csrfToken, 'idempotency-key': crypto.getRandomValues(new Uint32Array(4)).join('-') },
     body: JSON.stringify(params),
     signal: AbortSignal.timeout(POLLED.includes(endpoint) ? POLL_TIMEOUT_MS : TIMEOUT_MS),
   }).catch(() => {

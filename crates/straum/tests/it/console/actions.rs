@@ -42,6 +42,18 @@ async fn topic_is_created_configured_grown_emptied_and_deleted() {
 }
 
 #[tokio::test]
+async fn action_that_a_browser_sends_again_runs_once() {
+    let (tab, topic) = (BrowserTab::open(&in_memory_server()).await, json!({ "topic": "t" }));
+    tab.call("create-topic", json!({ "topic": "t", "partitions": 1, "configs": [] })).await;
+    for (key, status) in [("a", 200), ("b", 200), ("a", 409)] {
+        let tab = tab.with_header("Idempotency-Key", key);
+        assert_eq!(tab.try_call("produce", &json!({ "topic": "t", "value": key })).await.0, status);
+        tab.call("topic", topic.clone()).await; // A query may be repeated.
+    }
+    assert_eq!(tab.call("topic", topic).await["offsets"], 2);
+}
+
+#[tokio::test]
 async fn share_group_is_shown_with_its_problems_and_is_reset_and_deleted() {
     let server = in_memory_server();
     let client = &mut Client::new(&server);
