@@ -18,7 +18,7 @@ use futures_util::task::AtomicWaker;
 use kafka_protocol::messages::ApiKey;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::coop::has_budget_remaining;
+use tokio::task::coop::{has_budget_remaining, unconstrained};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use zeroize::Zeroize;
 
@@ -141,6 +141,7 @@ pub async fn serve(
             input,
             buffer: BytesMut::new(),
             was_idle: true,
+            was_muted: false,
             identity,
             account,
             history: account.empty_reservation(),
@@ -274,6 +275,8 @@ struct RequestReader<'a, R> {
     buffer: BytesMut,
     /// Whether the client has had nothing more to send since the last request began.
     was_idle: bool,
+    /// Whether a quota has delayed a request since the connection was last idle.
+    was_muted: bool,
     identity: &'a Identity,
     account: &'a Arc<Account>,
     /// The memory of the connection's producer history.
@@ -319,6 +322,9 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
         };
         let Some((frame, memory)) = frame else { return Ok(false) };
         server.metrics.record_bytes_received(frame.len() + 4);
+        if self.is_abandoned(&frame, server) {
+            return Ok(true);
+        }
         let received_at = Instant::now();
         let dispatched = api::dispatch(&frame, memory, server, session).await?;
         self.identity.user_hash.store(session.user_hash(), Ordering::Relaxed);
@@ -398,16 +404,14 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
         }
         if mem::take(&mut self.was_idle) {
             session.busy_since = Instant::now();
+            self.was_muted = false;
         }
         // Checked after the first bytes arrive: a response can mute a connection that is idle.
         let mute = &session.producer_history.mute;
         if mute.until().is_some() {
             let _blocked = self.allow_eviction_while_idle();
             Box::pin(mute.wait()).await;
-            self.drop_abandoned_requests(server);
-            if self.buffer.is_empty() {
-                return Ok(None);
-            }
+            self.was_muted = true;
         }
         let length = usize::try_from(self.buffer.get_i32()).unwrap_or(usize::MAX);
         if length > MAX_FRAME_BYTES {
@@ -442,23 +446,14 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
         Ok(Some((self.read_body(length).await?, memory)))
     }
 
-    /// Drops the buffered requests of a client that is known to have disconnected. It may since have
-    /// repeated them elsewhere, and moved on. A producer with `acks=0` does not wait, though.
-    fn drop_abandoned_requests(&mut self, server: &ServerState) {
-        if let None | Some(Ok(true)) = self.buffer_at_least(FIRST_READ_BYTES, server).now_or_never()
-        {
-            return;
+    /// Returns whether a request was muted until its client had disconnected. The client may since
+    /// have repeated it elsewhere, and moved on. A producer with `acks=0` does not wait, though.
+    fn is_abandoned(&mut self, frame: &[u8], server: &ServerState) -> bool {
+        if !self.was_muted || frame.starts_with(&(ApiKey::Produce as i16).to_be_bytes()) {
+            return false;
         }
-        let mut rest = &mem::take(&mut self.buffer)[..];
-        while let Ok(length) = rest.try_get_u32()
-            && let Some((body, later)) = rest.split_at_checked(length as usize)
-        {
-            if body.starts_with(&(ApiKey::Produce as i16).to_be_bytes()) {
-                self.buffer.put_u32(length);
-                self.buffer.put(body);
-            }
-            rest = later;
-        }
+        let lookahead = unconstrained(self.buffer_at_least(FIRST_READ_BYTES, server));
+        matches!(lookahead.now_or_never(), Some(Ok(false) | Err(_)))
     }
 
     /// Lets the connection be evicted until the guard is dropped, if its history is large.

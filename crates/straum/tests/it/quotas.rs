@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::common::{
     Client, NON_IDEMPOTENT, OnDiskBroker, batch, encode_frame, fetch_request, in_memory_server,
-    is_cold, iter_batches, produce_request, server_with_super_user, str_bytes,
+    is_cold, iter_batches, produce_request, server_with_super_user, str_bytes, topic_name,
 };
 use crate::simulated::Simulation;
 use crate::simulated::requests::{create_partitions, create_topic, delete_topic, metadata};
@@ -342,7 +342,9 @@ fn muted_requests_other_than_produce_are_dropped_if_their_client_has_left() {
         admin.create_topic("t", 1, &[]).await;
         assert_eq!(alter(&mut admin, &[("client-id", None)], &[(MUTATION, Some(5.0))]).await, 0);
         assert!(muted.call(&create_topic("large", 200), 4).await.throttle_time_ms > 0);
-        muted.send(&encode_frame(&delete_topic("t"), 4, 1)).await;
+        let mut large = delete_topic("t");
+        large.topic_names.extend((0..50).map(|number| topic_name(&format!("{number:0200}"))));
+        muted.send(&encode_frame(&large, 4, 1)).await;
         let produce = produce_request("t", vec![(0, batch(NON_IDEMPOTENT, &[(1, None, "v")]))]);
         muted.send(&encode_frame(&produce.with_acks(0), 9, 2)).await;
         muted.send(&encode_frame(&delete_topic("t"), 4, 3)).await;
