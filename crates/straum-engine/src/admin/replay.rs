@@ -712,18 +712,9 @@ impl<'a> Replay<'a> {
         self.findings.has_unknown_losses |= self.is_degraded && !self.unnamed_ends.is_empty();
         if self.findings.has_unknown_losses {
             self.reserve_known_offsets();
-        } else if !self.findings.lost_entries.is_empty() {
-            // A topic whose deletion is lost returns without its logs, but with its groups.
-            for (name, end) in self
-                .consumed_offsets()
-                .filter(|(name, _)| {
-                    owning_partition(name).is_some() && self.state.logs.get(name).is_none()
-                })
-                .collect::<Vec<_>>()
-            {
-                self.reserve_offsets(&name, end);
-            }
-            self.publish();
+        }
+        if self.findings.has_unknown_losses || !self.findings.lost_entries.is_empty() {
+            self.rewind_groups();
         }
         self.restore_remaining_prefixes();
         self.forget_undecided_transactions();
@@ -750,19 +741,46 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Returns each offset that a group has reached, with the name of its log.
-    fn consumed_offsets(&self) -> impl Iterator<Item = (String, Offset)> {
-        let commits = self.state.committed_offsets.iter_from(Box::default());
-        let commits = commits.map(|(key, stored)| (key, stored.offset));
-        let shares = self.state.shares.range(..).map(|(key, share)| (key, share.next_offset()));
-        commits
-            .chain(shares)
-            .filter_map(|(key, end)| Some((split_offset_key(key)?.1.to_owned(), end)))
+    /// Moves the groups that are beyond the end of a partition back, or they would skip new records.
+    /// A topic whose deletion is lost, for example, returns with its groups but without its logs.
+    fn rewind_groups(&mut self) {
+        let exceeded_end = |key: &[u8], offset| {
+            let (_, log) =
+                split_offset_key(key).filter(|(_, log)| owning_partition(log).is_some())?;
+            Some(self.state.logs.get(log).map_or(0, Log::next_offset)).filter(|end| *end < offset)
+        };
+        let commits =
+            self.state.committed_offsets.iter_from(Box::default()).filter_map(|(key, stored)| {
+                let offset = exceeded_end(key, stored.offset)?;
+                Some((key.clone(), StoredOffset { offset, ..stored.clone() }))
+            });
+        let shares = self.state.shares.range(..).filter_map(|(key, share)| {
+            let end = exceeded_end(key, share.next_offset())?;
+            Some((key.clone(), share.start_offset(0).min(end)))
+        });
+        let (commits, shares): (Vec<_>, Vec<_>) = (commits.collect(), shares.collect());
+        for (key, stored) in commits {
+            self.state.put_committed_offset(key, stored);
+        }
+        for (key, offset) in shares {
+            let Some((group, log)) = split_offset_key(&key) else { continue };
+            let action = ShareAction::Seek { offset, if_absent: false };
+            self.state.apply(
+                &Command::Share(ShareCommand { group, log, action }),
+                PayloadLocation::Memory,
+            );
+        }
     }
 
     /// Extends the logs to what consumers have reached, to what is reported as lost, to their last
     /// indexed abort, and to what was compacted.
     fn reserve_known_offsets(&mut self) {
+        let commits = self.state.committed_offsets.iter_from(Box::default());
+        let commits = commits.map(|(key, stored)| (key, stored.offset));
+        let shares = self.state.shares.range(..).map(|(key, share)| (key, share.next_offset()));
+        let ends = commits
+            .chain(shares)
+            .filter_map(|(key, end)| Some((split_offset_key(key)?.1.to_owned(), end)));
         let lost = self.state.logs.iter().filter_map(|(name, log)| {
             Some((name.to_owned(), self.findings.holes.get(&log.id)?.last()?.end))
         });
@@ -770,7 +788,7 @@ impl<'a> Replay<'a> {
             // An entry's timestamp field holds the offset of the control record.
             Some((name.strip_suffix(ABORTED_INDEX_SUFFIX)?.to_owned(), index.max_time_ms() + 1))
         });
-        for (name, end) in self.consumed_offsets().chain(lost).chain(aborts).collect::<Vec<_>>() {
+        for (name, end) in ends.chain(lost).chain(aborts).collect::<Vec<_>>() {
             self.reserve_offsets(&name, end);
         }
         let prefixes = self.state.logs.iter().filter_map(|(name, prefix)| {

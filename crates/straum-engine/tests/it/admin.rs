@@ -12,9 +12,9 @@ use std::sync::{Mutex, OnceLock};
 use journal::{Contents, Files, Journal, Key, Location, Workload, format, topic_log};
 use straum_engine::admin::{self, AdminError, DumpItem, Report};
 use straum_engine::{
-    Append, COMPACTED_PREFIX, Command, DeadLetters, DeliveryRules, OpenError, Outcome,
-    ProducerEpoch, ProducerSequence, ShareAction, ShareCommand, ShareRanges, TransactionEnd,
-    TransactionalProducer, Transition, system,
+    Append, COMPACTED_PREFIX, Command, DeadLetters, DeliveryRules, OffsetCommitMode, OpenError,
+    Outcome, ProducerEpoch, ProducerSequence, ShareAction, ShareCommand, ShareRanges,
+    TransactionEnd, TransactionalProducer, Transition, system,
 };
 
 use crate::shares;
@@ -507,6 +507,7 @@ fn recovered_topic_gets_an_unused_name() {
 fn lost_acquisition_costs_neither_later_acknowledgements_nor_dead_letters() {
     let (location, mut journal, _) = populate(false, 1, 0);
     let (log, queue, mut buffer) = (&topic_log(1, 0), &topic_log(1, 1), Vec::new());
+    (0..2).for_each(|_| _ = journal.append(log, b"p0"));
     let rules = DeliveryRules { delivery_limit: 5, has_dead_letter_queue: true, max_in_flight: 9 };
     let share = |action| Command::Share(ShareCommand { group: "g", log, action });
     journal.write(&[share(ShareAction::Seek { offset: 0, if_absent: true })]);
@@ -542,6 +543,7 @@ fn lost_acquisition_costs_neither_later_acknowledgements_nor_dead_letters() {
 fn records_before_the_first_known_acquisition_are_offered_again_if_the_seek_is_lost() {
     let (location, mut journal, _) = populate(false, 1, 0);
     let (log, mut buffer) = (&topic_log(1, 0), Vec::new());
+    (0..4).for_each(|_| _ = journal.append(log, b"p0"));
     let rules = DeliveryRules { delivery_limit: 5, has_dead_letter_queue: false, max_in_flight: 9 };
     for (member, offsets) in [("LOST", 0..3), ("m", 3..4)] {
         let ranges = ShareRanges::encode(&[(offsets, Transition::Acquire(0))], &mut buffer);
@@ -638,8 +640,10 @@ fn share_partitions_survive_snapshots_copies_and_repairs() {
 #[test]
 fn groups_of_a_topic_whose_deletion_is_lost_skip_no_new_records() {
     let (location, mut journal, _) = populate(false, 1, 0);
-    let (log, action) = (&topic_log(1, 0), ShareAction::Seek { offset: 3, if_absent: false });
+    let (log, action) = (&topic_log(1, 0), ShareAction::Seek { offset: 1 << 40, if_absent: false });
     (0..3).for_each(|_| _ = journal.append(log, b"p0"));
+    let mode = OffsetCommitMode::Overwrite;
+    journal.write(&[Command::CommitOffset { group: "c", log, offset: 3, metadata: b"", mode }]);
     let seek = Command::Share(ShareCommand { group: "g", log, action });
     let newest_segment = || location.files().into_keys().rfind(|name| name.contains(".sorted"));
     for command in [seek, Command::DeleteTopic { register: "topic/t1" }] {
@@ -662,7 +666,10 @@ fn groups_of_a_topic_whose_deletion_is_lost_skip_no_new_records() {
     repair(&corrupt);
 
     assert_eq!(verify(&corrupt).damage, []);
-    assert_eq!(corrupt.start(false).unwrap().append(log, b"p0"), 3);
+    let mut journal = corrupt.start(false).unwrap();
+    let offset = journal.append(log, b"p0");
+    assert_eq!(journal.engine().share_partition("g", log).unwrap().next_offset(), offset);
+    assert_eq!(journal.engine().committed_offset("c", log).unwrap().offset, offset);
 }
 
 #[test]
