@@ -751,6 +751,7 @@ impl<'a> Replay<'a> {
         };
         let commits =
             self.state.committed_offsets.iter_from(Box::default()).filter_map(|(key, stored)| {
+                i64::try_from(stored.offset).ok()?; // Kafka's -1 means that there is no offset.
                 let offset = exceeded_end(key, stored.offset)?;
                 Some((key.clone(), StoredOffset { offset, ..stored.clone() }))
             });

@@ -643,7 +643,9 @@ fn groups_of_a_topic_whose_deletion_is_lost_skip_no_new_records() {
     let (log, action) = (&topic_log(1, 0), ShareAction::Seek { offset: 1 << 40, if_absent: false });
     (0..3).for_each(|_| _ = journal.append(log, b"p0"));
     let mode = OffsetCommitMode::Overwrite;
-    journal.write(&[Command::CommitOffset { group: "c", log, offset: 3, metadata: b"", mode }]);
+    for (group, offset) in [("c", 3), ("unset", u64::MAX)] {
+        journal.write(&[Command::CommitOffset { group, log, offset, metadata: b"", mode }]);
+    }
     let seek = Command::Share(ShareCommand { group: "g", log, action });
     let newest_segment = || location.files().into_keys().rfind(|name| name.contains(".sorted"));
     for command in [seek, Command::DeleteTopic { register: "topic/t1" }] {
@@ -670,6 +672,7 @@ fn groups_of_a_topic_whose_deletion_is_lost_skip_no_new_records() {
     let offset = journal.append(log, b"p0");
     assert_eq!(journal.engine().share_partition("g", log).unwrap().next_offset(), offset);
     assert_eq!(journal.engine().committed_offset("c", log).unwrap().offset, offset);
+    assert_eq!(journal.engine().committed_offset("unset", log).unwrap().offset, u64::MAX);
 }
 
 #[test]
