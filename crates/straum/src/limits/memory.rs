@@ -13,7 +13,7 @@
 //!   request of a light client, if the requests in progress will release enough.
 //! - **Eviction.** While a request waits, a connection that holds memory at its client's pace is
 //!   closed if it has stalled, or if it is much heavier than the one that waits. A long poll is
-//!   ended instead. Light connections are closed only if together they fill most of the budget.
+//!   ended instead. Light connections are also closed if together they fill most of the budget.
 //!
 //! Heartbeats must get through regardless, so a connection's requests are exempt from admission
 //! while they take no more memory than the connection itself. The connection limit leaves room for
@@ -666,21 +666,20 @@ impl Ledger {
         }) {
             return;
         }
-        let (mut crowd, mut crowd_bytes) = (Vec::new(), 0);
+        let (mut crowd, mut crowd_bytes) = (BinaryHeap::new(), 0);
         for (id, connection) in self.connections.iter().filter(|(_, it)| !it.is_evicted) {
             let waits_for = |on| connection.blocked.iter().any(|(_, it)| it.on == on);
             crowd_bytes += connection.idle_bytes;
             if ((1..=SMALL_BYTES).contains(&connection.bytes) || waits_for(BlockedOn::Client))
-                && waits_for(BlockedOn::Broker)
+                && waits_for(BlockedOn::Broker) // Other accounts have no connection to close.
                 && !waits_for(BlockedOn::Memory)
             {
                 crowd_bytes += connection.bytes;
-                crowd.push((self.weights(id), id));
+                crowd.push((connection.bytes, id));
             }
         }
-        let mut crowd = BinaryHeap::from(crowd);
         while crowd_bytes > 10 * unit
-            && let Some(((_, bytes), id)) = crowd.pop()
+            && let Some((bytes, id)) = crowd.pop()
         {
             crowd_bytes -= bytes + self.connections[id].idle_bytes;
             self.evict(id);
@@ -1046,7 +1045,7 @@ impl Reservation {
             Queued { reservation: self, key, bytes }
         };
         // Requests that hold memory while they wait for more could otherwise deadlock.
-        let _blocked = (purpose.is_in_progress()).then(|| self.account.blocked(BlockedOn::Memory));
+        let _blocked = purpose.is_in_progress().then(|| self.account.blocked(BlockedOn::Memory));
         let mut interval = MIN_RECLAIM_INTERVAL;
         while timeout(interval, &mut granted).await.is_err() {
             if purpose.is_in_progress() && since.elapsed() >= GROWTH_TIMEOUT {

@@ -258,19 +258,19 @@ async fn overload_by_well_behaved_hosts_does_not_starve_large_requests() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn idle_connections_with_producer_histories_do_not_starve_large_requests() {
+async fn idle_connections_with_sessions_or_histories_do_not_starve_large_requests() {
     let connections = MemoryBudget::max_connections(CAPACITY_BYTES, CONNECTION_BYTES);
-    for (hosts, history_bytes) in [(2, 12_000), (connections, 12_000), (connections, 40_000)] {
+    for (hosts, kept_bytes) in [(2, 12_000), (connections, 12_000), (connections, 40_000)] {
         let budget = MemoryBudget::new(CAPACITY_BYTES, PinnedMemory::default());
         let mut idle = JoinSet::new();
-        for number in 0..CAPACITY_BYTES / (CONNECTION_BYTES + history_bytes) {
+        for number in 0..CAPACITY_BYTES / (CONNECTION_BYTES + kept_bytes) {
             let account = budget.open_account((number % hosts).to_string(), CONNECTION_BYTES);
-            let history = account.empty_reservation();
-            history.resize(history_bytes);
+            let kept = account.empty_reservation();
+            kept.resize(kept_bytes);
             idle.spawn(async move {
                 let _evictable = account.blocked(BlockedOn::Broker);
                 let _idle =
-                    (history.bytes() > SMALL_BYTES).then(|| account.blocked(BlockedOn::Client));
+                    (kept.bytes() > SMALL_BYTES).then(|| account.blocked(BlockedOn::Client));
                 account.evicted().await;
             });
         }
@@ -280,7 +280,7 @@ async fn idle_connections_with_producer_histories_do_not_starve_large_requests()
         let longest = timeout(2 * LOAD_TIME, producer).await.unwrap();
         assert!(
             longest < 2 * BUSY_CLIENT_TIMEOUT,
-            "{longest:?}, {hosts} hosts, {history_bytes} bytes"
+            "{longest:?}, {hosts} hosts, {kept_bytes} bytes"
         );
         assert!(budget.usage().evictions < count as u64 / 2);
     }
