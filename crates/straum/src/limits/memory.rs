@@ -178,6 +178,8 @@ struct Ledger {
     /// The most that a request in progress has waited for, decaying once it has been served. The
     /// next requests are likely to need as much.
     awaited_bytes: usize,
+    /// Until then, requests that wait for over an eighth of the budget do not keep new ones out.
+    priority_resumes_at: Instant,
     last_ticket: u64,
     /// Whether the next waiter is taken from the end of its queue. Taking turns keeps a new request
     /// from waiting until a whole queue of stalling ones has been evicted.
@@ -311,6 +313,7 @@ impl MemoryBudget {
             connections: Slab::new(),
             waiters: BTreeMap::new(),
             awaited_bytes: 0,
+priority_resumes_at: Instant::now(),
             last_ticket: 0,
             serves_newest: false,
             overdrawn: None,
@@ -599,6 +602,12 @@ impl Ledger {
         self.all_waiters().filter(|(key, _)| key.purpose.is_in_progress()).map(|(_, it)| it)
     }
 
+    /// Returns whether a request that waits to grow keeps new requests out.
+    fn has_priority(&self, waiter: &Waiter, now: Instant) -> bool {
+        now < waiter.since + PRIORITY_TIMEOUT
+            && (now >= self.priority_resumes_at || waiter.bytes <= self.capacity_bytes / 8)
+    }
+
     fn may_overdraw(&self, waiter: &Waiter, purpose: Purpose, now: Instant) -> bool {
         self.overdrawn.is_none()
             && now >= waiter.since + STARVATION_TIMEOUT
@@ -620,15 +629,20 @@ impl Ledger {
         }
         self.reclaimed_at = now;
         self.heaviest_client = self.clients.iter().max_by_key(|(_, it)| it.bytes).map(|(id, _)| id);
-        let has_priority = |waiter: &Waiter| now < waiter.since + PRIORITY_TIMEOUT;
-        let awaited = self.stuck_waiters().filter(|it| has_priority(it)).map(|it| it.bytes);
+        // Each waiter's priority expires, but a series of them could keep new requests out forever.
+        if now >= self.priority_resumes_at + PRIORITY_TIMEOUT
+            && self.all_waiters().any(|(_, it)| now >= it.since + PRIORITY_TIMEOUT)
+        {
+            (self.priority_resumes_at, self.awaited_bytes) = (now + PRIORITY_TIMEOUT, 0);
+        }
+        let awaited = self.stuck_waiters().filter(|it| self.has_priority(it, now)).map(|it| it.bytes);
         self.awaited_bytes = awaited.fold(self.awaited_bytes / 8 * 7, usize::max);
         self.claim = self.choose_claim(now);
         self.serve_waiters();
         let starving = || self.all_waiters().filter(|(_, it)| now >= it.since + STARVATION_TIMEOUT);
         // New requests would only add to the memory that those in progress are waiting for.
         let excludes_new =
-            starving().any(|(key, it)| key.purpose.is_in_progress() && has_priority(it));
+            starving().any(|(key, it)| key.purpose.is_in_progress() && self.has_priority(it, now));
         let holder = self.overdrawn.and_then(|id| self.connections.get(id));
         let mut reasons = holder.iter().flat_map(|it| &it.blocked).map(|(_, it)| it.on);
         if reasons.any(|on| matches!(on, BlockedOn::LongPoll | BlockedOn::Client))
@@ -1038,7 +1052,7 @@ impl Reservation {
             let key = WaiterKey { client, purpose, size_class: bytes.ilog2(), ticket };
             let waiter = Waiter { connection: *id, bytes, since };
             ledger.waiters.insert(key, (waiter, sender));
-            if purpose.is_in_progress() {
+            if purpose.is_in_progress() && ledger.has_priority(&waiter, since) {
                 ledger.awaited_bytes = ledger.awaited_bytes.max(bytes);
             }
             ledger.serve_waiters(); // Memory may have been released since the first attempt.

@@ -285,3 +285,26 @@ async fn idle_connections_with_sessions_or_histories_do_not_starve_large_request
         assert!(budget.usage().evictions < count as u64 / 2);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn series_of_huge_requests_does_not_starve_the_hosts_of_idle_consumers() {
+    for (seed, mut rng) in seeds() {
+        let budget = MemoryBudget::new(CAPACITY_BYTES, PinnedMemory::default());
+        let (mut polls, hosts) = (Vec::new(), rng.usize(2..60));
+        for number in 0..3_900 {
+            let account = budget.open_account((number % hosts).to_string(), CONNECTION_BYTES);
+            polls.push(account.reserve(4_000).await.unwrap());
+        }
+        let (mut load, ends_at) = (JoinSet::new(), Instant::now() + LOAD_TIME);
+        let client = |name: &str, sizes| {
+            run_client(Arc::clone(&budget), name.into(), Workload::well_behaved(sizes), 1, ends_at)
+        };
+        let huge_bytes = rng.usize(24 << 20..36 << 20);
+        for number in 0..20 {
+            let (start, client) = (sleep(number * LOAD_TIME / 20), client("huge", [100, 100, huge_bytes]));
+            load.spawn(async { (start.await, client.await) });
+        }
+        let longest = client("0", [500_000, 1_000, 1_000]).await;
+        assert!(longest < 2 * PRIORITY_TIMEOUT, "seed {seed}: {longest:?}");
+    }
+}
