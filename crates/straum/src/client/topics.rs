@@ -272,12 +272,15 @@ impl Client {
     }
 
     /// Deletes each partition's records before an offset, and returns the new log start offsets.
+    /// The request has no topic id, so each attempt first checks that `topic` has not been recreated.
     pub async fn delete_records(
         &self,
+        topic: &Topic,
         before: &BTreeMap<TopicPartition, i64>,
     ) -> Results<TopicPartition, i64> {
         let partitions: Vec<TopicPartition> = before.keys().cloned().collect();
         self.route(partitions, |leader, partitions| async move {
+            self.refresh_topic(topic).await?;
             let entries = partitions.iter().map(|it| {
                 let entry = DeleteRecordsPartition::default().with_partition_index(it.partition);
                 (it, entry.with_offset(before[it]))

@@ -244,10 +244,11 @@ pub(super) async fn grow_topic(caller: &Caller, request: GrowTopic) -> Result {
 
 /// Deletes all records of a topic.
 pub(super) async fn empty_topic(caller: &Caller, request: TopicQuery) -> Result {
-    let partitions = caller.client.describe_topic(&request.topic).await?.partitions();
+    let topic = caller.client.describe_topic(&request.topic).await?;
+    let partitions = topic.partitions();
     // With explicit offsets, a delayed request cannot delete records that were written since.
     let ends = require_all(caller.client.resolve_offsets(&partitions, OffsetSpec::Latest).await)?;
-    require_all(caller.client.delete_records(&ends).await)?;
+    require_all(caller.client.delete_records(&topic, &ends).await)?;
     Ok(Value::Null)
 }
 
