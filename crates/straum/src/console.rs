@@ -249,7 +249,10 @@ impl ConsoleState {
         }
         let call = async move {
             let _turn = turn;
-            self.call_as_user(admitted, &cookie, &endpoint, &body).await
+            // A quota could otherwise make a retry hold the turn for minutes.
+            timeout(2 * ACTION_TIMEOUT, self.call_as_user(admitted, &cookie, &endpoint, &body))
+                .await
+                .map_err(|_| ConsoleError::unavailable(TIMEOUT_MESSAGE))?
         };
         if !is_action {
             return call.await;
