@@ -488,11 +488,11 @@ impl State {
     /// all later commands of the share-partition would fail.
     pub(crate) fn bridge_share_gap(&mut self, command: &ShareCommand<'_>) {
         let ShareAction::Update { rules, ranges, .. } = command.action else { return };
-        let mut new = ranges.iter().filter(|(_, transition)| *transition == Transition::Acquire(0));
-        let Some((Range { start: offset, .. }, _)) = new.next() else { return };
+        if !ranges.iter().any(|(_, transition)| transition == Transition::Acquire(0)) {
+            return;
+        }
         // If the seek is lost too, the start is unknown. A repeated delivery is the lesser harm.
-        let offset = offset.saturating_sub(u64::from(rules.max_in_flight / 2));
-        let action = ShareAction::Seek { offset, if_absent: true };
+        let action = ShareAction::Seek { offset: 0, if_absent: true };
         self.apply_share_command(&ShareCommand { action, ..*command });
         let bridge = |share: &mut SharePartition| {
             // The update itself covers the offsets from its first range on.

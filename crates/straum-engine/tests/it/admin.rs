@@ -543,9 +543,9 @@ fn lost_acquisition_costs_neither_later_acknowledgements_nor_dead_letters() {
 fn records_before_the_first_known_acquisition_are_offered_again_if_the_seek_is_lost() {
     let (location, mut journal, _) = populate(false, 1, 0);
     let (log, mut buffer) = (&topic_log(1, 0), Vec::new());
-    (0..4).for_each(|_| _ = journal.append(log, b"p0"));
+    (0..8).for_each(|_| _ = journal.append(log, b"p0"));
     let rules = DeliveryRules { delivery_limit: 5, has_dead_letter_queue: false, max_in_flight: 9 };
-    for (member, offsets) in [("LOST", 0..3), ("m", 3..4)] {
+    for (member, offsets) in [("LOST", 0..7), ("m", 7..8)] {
         let ranges = ShareRanges::encode(&[(offsets, Transition::Acquire(0))], &mut buffer);
         let update = ShareAction::Update { member, session: 1, rules, budget: 99, ranges };
         let seek = (member == "LOST").then_some(ShareAction::Seek { offset: 0, if_absent: true });
@@ -558,7 +558,7 @@ fn records_before_the_first_known_acquisition_are_offered_again_if_the_seek_is_l
     repair(&location);
     let journal = location.start(false).unwrap();
     let share = journal.engine().share_partition("g", log).unwrap();
-    assert_eq!((share.start_offset(0), share.available_count(), share.next_offset()), (0, 3, 4));
+    assert_eq!((share.start_offset(0), share.available_count(), share.next_offset()), (0, 7, 8));
 }
 
 /// Two copies of one journal diverge, and a restore mixes their files.
