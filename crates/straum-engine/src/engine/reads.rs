@@ -404,7 +404,7 @@ impl<F: FileSystem> Engine<F> {
         self.state.in_flight_index().allowance(group, budget)
     }
 
-    /// Gives the share updates of a write batch one range for each run of records that they touch.
+    /// Gives the acknowledgements of a write batch one range for each run of records that they touch.
     /// Their effect is the same, but their size then reflects the time to apply them. Only size
     /// limits a journal entry, and what is replayed at startup.
     pub fn split_share_ranges(&self, batch: &mut WriteBatch) {
@@ -414,11 +414,11 @@ impl<F: FileSystem> Engine<F> {
         for mut command in batch.take_commands().commands() {
             let mut buffer = Vec::new();
             if let Command::Share(update) = &mut command
-                && let ShareAction::Update { ranges, .. } = &mut update.action
+                && let ShareAction::Update { ranges, session, .. } = &mut update.action
                 && batch.validate().is_ok()
                 && let Some(share) = self.share_partition(update.group, update.log)
             {
-                *ranges = ShareRanges::encode(&share.split_at_runs(*ranges), &mut buffer);
+                *ranges = ShareRanges::encode(&share.split_at_runs(*ranges, *session), &mut buffer);
             }
             batch.push(&command);
         }

@@ -172,14 +172,19 @@ impl SharePartition {
         before.into_iter().chain(self.runs.range(offsets.clone())).map(|(_, run)| run)
     }
 
-    /// Returns the same transitions, in ranges that each overlap at most one run.
+    /// Returns the same transitions, with a range for each run that `session` holds. A range is not
+    /// split beyond another run, where its check fails.
     pub(crate) fn split_at_runs(
         &self,
         ranges: ShareRanges<'_>,
+        session: u64,
     ) -> Vec<(Range<Offset>, Transition)> {
         let mut split = Vec::new();
         for (Range { mut start, end }, transition) in ranges.iter() {
-            for (&at, _) in self.runs.range(start + 1..end) {
+            let runs = self.runs.range(start + 1..end);
+            for (&at, _) in
+                runs.take_while(|(_, run)| run.is_locked_by(LockSelector::Session(session)))
+            {
                 split.push((start..at, transition));
                 start = at;
             }
@@ -612,7 +617,7 @@ mod tests {
             } else {
                 let list = random_ranges(&mut rng, &model);
                 let (_, share) = state.shares.range(..).next().unwrap();
-                let split = share.split_at_runs(ShareRanges::encode(&list, &mut buffer));
+                let split = share.split_at_runs(ShareRanges::encode(&list, &mut buffer), session);
                 let ranges =
                     ShareRanges::encode(if rng.bool() { &list } else { &split }, &mut buffer);
                 let outcome = apply(

@@ -710,6 +710,11 @@ impl<'a> Exchange<'a> {
             claims.into_iter().map(Claim::into_acquisition).unzip();
         let (session, connection) =
             (Arc::clone(&self.session), Arc::clone(&call.context.producer_history));
+        let acknowledging = if batch.is_empty() {
+            None
+        } else {
+            Some(Arc::clone(&session.acknowledging).lock_owned().await)
+        };
         // The turns end in the job, since the jobs of different connections may be reordered.
         let written = call.server.broker.propose_with(move |broker| {
             let is_wanted = !connection.disconnected.initialized()
@@ -717,9 +722,9 @@ impl<'a> Exchange<'a> {
             drop(turns);
             broker.engine().split_share_ranges(&mut batch);
             batch.extend(updates.commands().filter(|_| is_wanted));
-            (batch, is_wanted)
+            (batch, (is_wanted, acknowledging))
         });
-        let (is_wanted, result) = written.await?;
+        let ((is_wanted, _), result) = written.await?;
         if !is_wanted {
             self.partitions.clear();
         }

@@ -313,7 +313,7 @@ impl MemoryBudget {
             connections: Slab::new(),
             waiters: BTreeMap::new(),
             awaited_bytes: 0,
-priority_resumes_at: Instant::now(),
+            priority_resumes_at: Instant::now(),
             last_ticket: 0,
             serves_newest: false,
             overdrawn: None,
@@ -635,7 +635,8 @@ impl Ledger {
         {
             (self.priority_resumes_at, self.awaited_bytes) = (now + PRIORITY_TIMEOUT, 0);
         }
-        let awaited = self.stuck_waiters().filter(|it| self.has_priority(it, now)).map(|it| it.bytes);
+        let awaited =
+            self.stuck_waiters().filter(|it| self.has_priority(it, now)).map(|it| it.bytes);
         self.awaited_bytes = awaited.fold(self.awaited_bytes / 8 * 7, usize::max);
         self.claim = self.choose_claim(now);
         self.serve_waiters();

@@ -73,6 +73,9 @@ pub(in crate::api) struct ShareSessions {
 pub(super) struct ShareSession {
     /// Random, since it must differ from that of any session on any broker.
     pub(super) id: u64,
+    /// Held until a write with acknowledgements completes. Each can take as long as the session
+    /// has runs of records, which is known only once the previous one has been applied.
+    pub(super) acknowledging: Arc<tokio::sync::Mutex<()>>,
     key: SessionKey,
     user_hash: u64,
     state: Mutex<SessionState>,
@@ -210,6 +213,7 @@ impl ShareSessions {
         let (high, low) = Uuid::new_v4().as_u64_pair(); // Each half has a few fixed bits.
         let session = Arc::new(ShareSession {
             id: high ^ low,
+            acknowledging: Arc::default(),
             key: key.clone(),
             user_hash: call.scope.user_hash,
             state,

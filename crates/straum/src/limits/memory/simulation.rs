@@ -301,7 +301,8 @@ async fn series_of_huge_requests_does_not_starve_the_hosts_of_idle_consumers() {
         };
         let huge_bytes = rng.usize(24 << 20..36 << 20);
         for number in 0..20 {
-            let (start, client) = (sleep(number * LOAD_TIME / 20), client("huge", [100, 100, huge_bytes]));
+            let (start, client) =
+                (sleep(number * LOAD_TIME / 20), client("huge", [100, 100, huge_bytes]));
             load.spawn(async { (start.await, client.await) });
         }
         let longest = client("0", [500_000, 1_000, 1_000]).await;

@@ -28,6 +28,7 @@ use crate::common::{
 use crate::memory_budget::small_server;
 use crate::process::SmallDisk;
 use crate::quotas::alter_request;
+use crate::simulated::Simulation;
 use crate::simulated::requests::create_partitions;
 use crate::write_path::run_in_every_mode;
 
@@ -35,7 +36,8 @@ use crate::write_path::run_in_every_mode;
 async fn renewal_takes_journal_space_in_proportion_to_its_work() {
     let dir = tempfile::tempdir().unwrap();
     let (server, _exit) = open_broker(dir.path(), 32 << 20);
-    let mut a = Queue::create(&[server], 400).await.consumer(0, "a").await;
+    let mut queue = Queue::create(&[server], 400).await;
+    let (mut a, mut b) = (queue.consumer(0, "a").await, queue.consumer(0, "b").await);
     assert_eq!(a.poll().await, [(0, 399, 1)]);
     let releases: Vec<_> = (0..200).map(|half| (2 * half, 2 * half, RELEASE)).collect();
     assert_eq!(a.acknowledge(&releases).await, 0);
@@ -52,6 +54,36 @@ async fn renewal_takes_journal_space_in_proportion_to_its_work() {
     let before = written_bytes();
     assert_eq!(a.acknowledge_v2(&[(0, 399, RENEW)], true).await, 0);
     assert!(written_bytes() > before + 400);
+    assert_eq!(b.try_poll().await, []);
+    let before = written_bytes();
+    assert_ne!(b.acknowledge_v2(&[(0, 399, RENEW)], true).await, 0);
+    assert!(written_bytes() < before + 400);
+}
+
+#[test]
+fn acknowledgements_of_a_session_are_written_one_at_a_time() {
+    let mut simulation = Simulation::start_balanced(1);
+    let server = simulation.server(1).clone();
+    simulation.wait_for(async move {
+        let mut queue = Queue::create(std::slice::from_ref(&server), 10).await;
+        let mut a = queue.consumer(0, "a").await;
+        assert_eq!(a.poll().await, [(0, 9, 1)]);
+        let mut requests = Vec::new();
+        for _ in 0..8 {
+            let mut twin = queue.consumer(0, "a").await;
+            twin.epoch = -1;
+            let broker = &server.broker;
+            requests.push(async move {
+                twin.acknowledge(&[(0, 9, ACCEPT)]).await;
+                broker.read_local(|broker| broker.engine().last_version()).await.unwrap()
+            });
+        }
+        // Each write takes a version. Those of one journal entry are applied together.
+        let mut versions = join_all(requests).await;
+        versions.sort_unstable();
+        versions.dedup();
+        assert!(versions.len() > 4, "{versions:?}");
+    });
 }
 
 #[test]
