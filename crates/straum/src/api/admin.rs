@@ -34,8 +34,11 @@ const ABANDONED_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum number of changes in flight per request.
 const MAX_CONCURRENT_CHANGES: usize = 2_000;
 
-/// The memory of a change in flight, in bytes: its future, its write batch and its job.
+/// The memory of a change in flight, in bytes: its future, its job and a typical write batch.
 const CHANGE_BYTES: usize = 2 * 1024;
+
+/// The size above which a write batch needs memory of its own, in bytes.
+const TYPICAL_WRITE_BYTES: usize = 512;
 
 /// The size above which a broker has only one admin write batch in flight, in bytes.
 const MAX_SMALL_WRITE_BYTES: usize = 16 * 1024;
@@ -113,7 +116,12 @@ impl<'a> AdminOperation<'a> {
         let broker = &self.call.server.broker;
         loop {
             let (mut batch, value) = plan(&image)?;
-            if turn.is_none() && batch.size_bytes() > MAX_SMALL_WRITE_BYTES {
+            let (bytes, account) = (batch.size_bytes(), self.call.scope.memory.account());
+            let is_covered = turn.is_some() || bytes <= TYPICAL_WRITE_BYTES;
+            let may_reserve = !is_covered && bytes <= MAX_SMALL_WRITE_BYTES;
+            // Its buffer may have twice the capacity.
+            let memory = may_reserve.then(|| account.try_reserve_spare(2 * bytes)).flatten();
+            if !is_covered && memory.is_none() {
                 drop((batch, value));
                 turn = Some(self.wait_for_turn().await?);
                 image = broker.image();
@@ -124,7 +132,8 @@ impl<'a> AdminOperation<'a> {
                 return Ok((value, Vec::new()));
             }
             let retry_deadline = self.deadline.min(Instant::now() + MAX_RETRIED_ATTEMPT);
-            match broker.propose(batch).await {
+            let proposed = broker.propose_with(|_| (batch, memory)).await;
+            match proposed.map_or(Err(WriteError::ShuttingDown), |(_, result)| result) {
                 Ok(outcomes) if outcomes == [Outcome::TooManyPartitions] => {
                     return Err(partition_limit_error());
                 }

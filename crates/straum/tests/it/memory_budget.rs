@@ -13,8 +13,8 @@ use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
 use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
 use kafka_protocol::messages::{
-    AlterConfigsRequest, ApiVersionsRequest, DescribeConfigsRequest, FetchRequest,
-    JoinGroupRequest, ListGroupsRequest, OffsetFetchRequest, SyncGroupRequest,
+    AlterConfigsRequest, ApiVersionsRequest, CreatePartitionsRequest, DescribeConfigsRequest,
+    FetchRequest, JoinGroupRequest, ListGroupsRequest, OffsetFetchRequest, SyncGroupRequest,
 };
 use straum::api::server::ServerState;
 use straum::api::session::Session;
@@ -36,6 +36,7 @@ use crate::common::{
     topic_name,
 };
 use crate::quotas::alter_request;
+use crate::simulated::Simulation;
 use crate::simulated::requests::{create_partitions, join_group, metadata, set_config};
 
 /// The timeout for what must not be blocked. The requests that could block it wait longer.
@@ -200,6 +201,27 @@ async fn request_runs_although_its_client_does_not_read_earlier_responses() {
         _ = serving => panic!("the connection was closed"),
         () = wait_until(|| server.broker.image().total_partitions() == 2) => {}
     }
+}
+
+#[test]
+fn small_admin_request_reserves_memory_for_the_configs_that_it_rewrites() {
+    let mut simulation = Simulation::start_balanced(1);
+    let (mut client, memory) =
+        (simulation.client(1), Arc::clone(&simulation.server(1).limits.memory));
+    simulation.wait_for(async move {
+        let (replicas, mut request) =
+            (["0:0"; 3_000].join(","), CreatePartitionsRequest::default());
+        for name in (0..20).map(|number| format!("t{number}")) {
+            client
+                .create_topic(&name, 1, &[("leader.replication.throttled.replicas", &replicas)])
+                .await;
+            request.topics.extend(create_partitions(&name, 2).topics);
+        }
+        tokio::select! {
+            _ = client.call(&request, 3) => panic!("the writes were not counted"),
+            () = wait_until(|| memory.usage().used_bytes > 20 * replicas.len()) => {}
+        }
+    });
 }
 
 #[tokio::test]
