@@ -404,7 +404,7 @@ impl<F: FileSystem> Engine<F> {
         self.state.in_flight_index().allowance(group, budget)
     }
 
-    /// Gives the acknowledgements of a write batch one range for each run of records that they touch.
+    /// Gives the acknowledgements of a write batch one range for each of the session's runs in them.
     /// Their effect is the same, but their size then reflects the time to apply them. Only size
     /// limits a journal entry, and what is replayed at startup.
     pub fn split_share_ranges(&self, batch: &mut WriteBatch) {

@@ -472,6 +472,11 @@ impl<'a> Exchange<'a> {
         &mut self,
         limits: FetchLimits,
     ) -> Result<(Arc<DelayedFetch>, bool), CloseConnection> {
+        let acknowledging = if self.acknowledgements.is_empty() {
+            None
+        } else {
+            Some(Arc::clone(&self.session.acknowledging).lock_owned().await)
+        };
         let (call, image) = (self.call, self.call.fresh_image().await?);
         let (id, authorizer) = (self.request.group.clone(), call.context.authorizer(&image));
         let settings = image.group_settings(&id).share;
@@ -514,7 +519,7 @@ impl<'a> Exchange<'a> {
         if !claims.is_empty() {
             self.read_margin_bytes = self.read_margin_bytes.saturating_mul(READ_MARGIN_GROWTH);
         }
-        let has_acquired = self.write(&image, &group, claims).await?;
+        let has_acquired = self.write(&image, &group, claims, acknowledging).await?;
         self.partitions =
             self.partitions.iter().copied().filter(|id| !self.has_failed(*id)).collect();
         Ok((Arc::clone(&group.delayed), has_acquired))
@@ -682,6 +687,7 @@ impl<'a> Exchange<'a> {
         image: &MetadataImage,
         group: &Group,
         claims: Vec<Claim<'_>>,
+        acknowledging: Option<OwnedMutexGuard<()>>,
     ) -> Result<bool, CloseConnection> {
         let (call, rules) = (self.call, delivery_rules(&group.settings));
         let (authorizer, mut batch) = (call.context.authorizer(image), size_limited_write_batch());
@@ -710,11 +716,6 @@ impl<'a> Exchange<'a> {
             claims.into_iter().map(Claim::into_acquisition).unzip();
         let (session, connection) =
             (Arc::clone(&self.session), Arc::clone(&call.context.producer_history));
-        let acknowledging = if batch.is_empty() {
-            None
-        } else {
-            Some(Arc::clone(&session.acknowledging).lock_owned().await)
-        };
         // The turns end in the job, since the jobs of different connections may be reordered.
         let written = call.server.broker.propose_with(move |broker| {
             let is_wanted = !connection.disconnected.initialized()
