@@ -493,7 +493,7 @@ impl State {
     /// all later commands of the share-partition would fail.
     pub(crate) fn bridge_share_gap(&mut self, command: &ShareCommand<'_>) {
         let ShareAction::Update { rules, ranges, .. } = command.action else { return };
-        if !ranges.iter().any(|(_, transition)| transition == Transition::Acquire(0)) {
+        if !ranges.iter().any(|(_, transition)| matches!(transition, Transition::Acquire(_))) {
             return;
         }
         // If the seek is lost too, the start is unknown. A repeated delivery is the lesser harm.
