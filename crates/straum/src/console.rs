@@ -249,15 +249,16 @@ impl ConsoleState {
         }
         let call = async move {
             let _turn = turn;
-            // A quota could otherwise make a retry hold the turn for minutes.
-            timeout(2 * ACTION_TIMEOUT, self.call_as_user(admitted, &cookie, &endpoint, &body))
-                .await
-                .map_err(|_| ConsoleError::unavailable(TIMEOUT_MESSAGE))?
+            self.call_as_user(admitted, &cookie, &endpoint, &body).await
         };
         if !is_action {
             return call.await;
         }
-        tokio::spawn(call).await.map_err(|error| ConsoleError::unavailable(error.to_string()))?
+        // A quota could otherwise make a retry hold the turn for minutes.
+        let joined = tokio::spawn(timeout(2 * ACTION_TIMEOUT, call)).await;
+        joined
+            .map_err(|error| ConsoleError::unavailable(error.to_string()))?
+            .map_err(|_| ConsoleError::unavailable(TIMEOUT_MESSAGE))?
     }
 
     /// Identifies the user, and runs a call in that user's name.

@@ -246,7 +246,7 @@ pub(super) async fn grow_topic(caller: &Caller, request: GrowTopic) -> Result {
 pub(super) async fn empty_topic(caller: &Caller, request: TopicQuery) -> Result {
     let topic = caller.client.describe_topic(&request.topic).await?;
     let partitions = topic.partitions();
-    // With explicit offsets, a delayed request cannot delete records that were written since.
+    // With explicit offsets, a delayed request spares what has since been appended to this topic.
     let ends = require_all(caller.client.resolve_offsets(&partitions, OffsetSpec::Latest).await)?;
     require_all(caller.client.delete_records(&topic, &ends).await)?;
     Ok(Value::Null)
