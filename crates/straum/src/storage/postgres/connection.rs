@@ -376,7 +376,8 @@ impl Database {
     }
 
     /// Runs one statement in its own transaction. In its text, `straum.` stands for the schema. The
-    /// result survives a failover only if the statement calls `straum.barrier()`.
+    /// result survives a failover only if the statement calls `straum.barrier()`. An inner join may
+    /// skip that call if its other side is empty.
     pub(super) async fn query(
         &self,
         lane: Lane,

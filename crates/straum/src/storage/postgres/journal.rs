@@ -323,8 +323,11 @@ impl JournalStore for PostgresJournal {
     fn halt<'a>(&'a self, reason: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let statement = "
-                UPDATE straum.cluster SET halt_reason = $1 FROM straum.barrier()
-                WHERE epoch = $2 AND halt_reason IS NULL";
+                WITH halted AS (
+                    UPDATE straum.cluster SET halt_reason = $1
+                    WHERE epoch = $2 AND halt_reason IS NULL
+                )
+                SELECT straum.barrier()";
             let values = [(&reason as _, Type::TEXT), (&self.epoch as _, Type::INT8)];
             self.database.query_with_retries(Lane::Maintenance, statement, &values).await?;
             Ok(())
@@ -380,7 +383,9 @@ impl JournalStore for PostgresJournal {
 
     fn delete(&self, position: Position) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            let statement = "DELETE FROM straum.journal USING straum.barrier() WHERE position = $1";
+            let statement = "
+                WITH deleted AS (DELETE FROM straum.journal WHERE position = $1)
+                SELECT straum.barrier()";
             let position = to_bigint(position);
             let values = [(&position as _, Type::INT8)];
             self.database.query_with_retries(Lane::Maintenance, statement, &values).await?;

@@ -20,7 +20,7 @@ use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 
-use super::connection::{Database, Lane, PostgresError, Values};
+use super::connection::{Database, Lane, PostgresError, Values, only_row};
 use super::to_bigint;
 use crate::convert::lossless_cast;
 
@@ -46,11 +46,12 @@ const PUBLISH: &str = "
         WHERE object = $1 AND NOT is_deleted HAVING sum(length(bytes)) = $3
     ), replaced AS (
         DELETE FROM straum.objects USING complete WHERE key = $2 AND id <> $1 RETURNING id
+    ), published AS (
+        UPDATE straum.objects SET key = $2, size = $3, modified_at = now() FROM complete
+        WHERE id = $1 AND NOT is_deleted AND (SELECT count(*) FROM replaced) >= 0
+        RETURNING id
     )
-    UPDATE straum.objects SET key = $2, size = $3, modified_at = now()
-    FROM straum.barrier(), complete
-    WHERE id = $1 AND NOT is_deleted AND (SELECT count(*) FROM replaced) >= 0
-    RETURNING id";
+    SELECT EXISTS (SELECT FROM published) FROM straum.barrier()";
 
 /// Removes 16 rows of deleted objects, so that appends do not wait for the WAL of a whole object,
 /// and deletes abandoned uploads. Returns a row if there may be more.
@@ -231,8 +232,10 @@ impl ObjectStore for PostgresObjects {
             let objects = objects.clone();
             async move {
                 let statement = "
-                    UPDATE straum.objects SET key = NULL, is_deleted = true
-                    FROM straum.barrier() WHERE key = $1";
+                    WITH deleted AS (
+                        UPDATE straum.objects SET key = NULL, is_deleted = true WHERE key = $1
+                    )
+                    SELECT straum.barrier()";
                 objects
                     .query(Lane::WriteObject, statement, &[(&path.as_ref(), Type::TEXT)])
                     .await?;
@@ -304,7 +307,8 @@ impl MultipartUpload for Upload {
                 result => break result?,
             }
         };
-        if rows.is_empty() {
+        let is_published: bool = only_row(rows)?.try_get(0).map_err(PostgresError::from)?;
+        if !is_published {
             let source = "parts of the upload were lost".into();
             return Err(Error::Generic { store: "PostgreSQL", source });
         }

@@ -42,6 +42,7 @@ scenarios! {
     paused_broker_cannot_recreate_a_trimmed_position: pause_beyond_trim(ALL_RULES);
     broker_paused_before_sync_does_not_block_others: pause_before_sync(ALL_RULES);
     unreplicated_object_is_not_referenced: lose_unconfirmed_object(ALL_RULES);
+    failed_put_waits_for_the_standby_too: publish_incomplete_object();
     settings_left_in_pgbouncer_do_not_hide_a_canceled_commit: cancel_behind_pooler();
     fsync_off_is_rejected: start_without_fsync(ALL_RULES);
     standby_is_skipped_or_rejected: start_on_standby(ALL_RULES);
@@ -68,7 +69,7 @@ scenarios! {
     rule_4_needs_a_barrier_to_read_an_entry: cancel_commit(NO_BARRIER) => LOST;
     rule_4_needs_a_barrier_to_confirm_the_end: depose_primary(NO_BARRIER) => "a stale offset";
     rule_4_needs_a_barrier_to_put_an_object:
-        lose_unconfirmed_object(&[(r#""straum".barrier(), complete"#, "complete")])
+        lose_unconfirmed_object(&[(r#"published) FROM "straum".barrier()"#, "published)")])
         => "a reference without its object";
     rule_5_needs_to_record_the_halt:
         promote_lagging_standby(&[("SET halt_reason = $1", "SET halt_reason = nullif($1, $1)")])
@@ -422,6 +423,24 @@ async fn lose_unconfirmed_object(edits: Edits) {
     assert_eq!(code, 0, "a reference without its object: {output}");
     let restarted = Broker::start(&[&standby.url()]).await;
     assert_eq!(restarted.consume_through("after").await, ["before", "after"]);
+}
+
+async fn publish_incomplete_object() {
+    let (primary, mut standby) = Server::pair().await;
+    let proxy = Proxy::start(&primary, ALL_RULES).await;
+    let broker = Broker::start(&[&url(&[proxy.port, standby.port])]).await;
+    broker.produce("before").await;
+    proxy.inject("WITH complete AS", Fault::HoldRequest);
+    broker.fill(9).await;
+    proxy.wait_for_fault().await;
+
+    primary.sql("DELETE FROM straum.objects WHERE key IS NULL").await;
+    standby.crash();
+    proxy.release();
+
+    let waiting = "SELECT count(*) FROM pg_stat_activity
+        WHERE wait_event = 'SyncRep' AND query LIKE '%WITH complete AS%'";
+    wait_for("the put to wait", async || primary.number(waiting).await > 0).await;
 }
 
 async fn start_without_fsync(edits: Edits) {
