@@ -143,6 +143,7 @@ pub(super) fn validate_broker_id(node_id: i32, name: &str) -> Result<(), (Respon
     if name == node_id.to_string() {
         return Ok(());
     }
+    let name = format!("{name:.100}"); // Escaping can make it six times as long.
     let reason = format!(
         "unexpected broker id: expected {node_id} or an empty string, but received {name:?}"
     );
