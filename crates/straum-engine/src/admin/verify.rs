@@ -256,10 +256,15 @@ impl Assessment {
                 let is_listed = part.data_objects.is_some();
                 !is_listed && part.segment().is_some_and(|sorted| sorted.trailer.is_incomplete)
             });
+        // As after the rollback of a copy. All logs then reflect the same truncations.
+        let is_intact_snapshot =
+            !(self.view.has_commands || self.view.is_degraded || self.findings.has_losses());
         let (state, mut truncations) = (&mut self.view.state, Vec::new());
         for (name, log) in state.logs.iter() {
             let index = state.logs.get(&format!("{name}{ABORTED_INDEX_SUFFIX}"));
-            if has_uncommitted_segment || index.is_some_and(|index| index.start_offset() > 0) {
+            if has_uncommitted_segment
+                || !is_intact_snapshot && index.is_some_and(|index| index.start_offset() > 0)
+            {
                 self.findings.undecided_logs.insert(log.id);
             }
             let prefix = state.compacted_prefix(log.id);

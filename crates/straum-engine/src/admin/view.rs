@@ -89,7 +89,7 @@ pub(super) struct View {
     /// Whether the view omits the segments of an interrupted copy or repair.
     is_rolled_back: bool,
     /// Whether the state may lack the effects of some entries.
-    is_degraded: bool,
+    pub(super) is_degraded: bool,
 }
 
 /// Which state of a storage a [`View`] shows.

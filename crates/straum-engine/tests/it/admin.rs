@@ -1484,6 +1484,33 @@ fn interrupted_backup(is_bucket: bool) -> (Location, Location, Contents) {
 }
 
 #[test]
+fn rollback_keeps_a_transaction_that_spans_the_loss_of_an_earlier_repair() {
+    for is_bucket in [false, true] {
+        let (source, mut journal, _) = populate(false, 12, 0);
+        let (log, issuer) = (&topic_log(1, 0), current_issuer(&journal));
+        journal.write(&[first_append(issuer, log, b"d\x01"), end_transaction(issuer, false)]);
+        let index = &format!("{log}\0aborted");
+        journal.write(&[
+            Command::Truncate { log, before: 2 },
+            Command::Truncate { log: index, before: 1 },
+        ]);
+        let issuer = current_issuer(&journal);
+        journal.write(&[first_append(issuer, log, b"d\x01 committed")]);
+        journal.append(log, &format().placeholder);
+        journal.write(&[end_transaction(issuer, true)]);
+        let (backup, files) = (Location::new(is_bucket, &Files::new()), OnceLock::new());
+        copy(&source, &backup).unwrap();
+        journal.append(log, b"p0");
+        let progress = |_, _| _ = files.get_or_init(|| backup.files());
+        admin::copy(&source.storage(), &backup.storage(), &format(), &[], &progress).unwrap();
+
+        let report = verify(&Location::new(is_bucket, files.get().unwrap()));
+
+        assert!(!report.damage.is_empty() && report.losses.is_empty(), "{report:?}");
+    }
+}
+
+#[test]
 fn corrupt_trailer_does_not_hide_that_a_copy_is_incomplete() {
     let (backup, _, copied) = interrupted_backup(false);
     let corrupt = with_corrupt_trailer(&backup, 1);
