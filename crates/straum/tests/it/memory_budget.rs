@@ -210,7 +210,7 @@ fn small_admin_request_reserves_memory_for_the_configs_that_it_rewrites() {
         (simulation.client(1), Arc::clone(&simulation.server(1).limits.memory));
     simulation.wait_for(async move {
         let (replicas, mut request) =
-            (["0:0"; 3_000].join(","), CreatePartitionsRequest::default());
+            (vec!["0:0"; 3_000].join(","), CreatePartitionsRequest::default());
         for name in (0..20).map(|number| format!("t{number}")) {
             client
                 .create_topic(&name, 1, &[("leader.replication.throttled.replicas", &replicas)])
