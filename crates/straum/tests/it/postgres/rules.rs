@@ -390,16 +390,22 @@ async fn pause_before_sync(edits: Edits) {
     assert_eq!(values, ["before", "meanwhile", "in flight", "after"]);
 }
 
-/// The put of a segment is repeated while it is visible only on the primary, which is then lost.
-async fn lose_unconfirmed_object(edits: Edits) {
-    let (mut primary, mut standby) = Server::pair().await;
-    primary.sql(UNSAFE_DEFAULTS).await;
-    let proxy = Proxy::start(&primary, edits).await;
+/// Starts a broker, and holds back the statement that publishes its next segment.
+async fn hold_segment_put(primary: &Server, standby: &Server, edits: Edits) -> (Proxy, Broker) {
+    let proxy = Proxy::start(primary, edits).await;
     let broker = Broker::start(&[&url(&[proxy.port, standby.port])]).await;
     broker.produce("before").await;
     proxy.inject("WITH complete AS", Fault::HoldRequest);
     broker.fill(9).await;
     proxy.wait_for_fault().await;
+    (proxy, broker)
+}
+
+/// The put of a segment is repeated while it is visible only on the primary, which is then lost.
+async fn lose_unconfirmed_object(edits: Edits) {
+    let (mut primary, mut standby) = Server::pair().await;
+    primary.sql(UNSAFE_DEFAULTS).await;
+    let (proxy, broker) = hold_segment_put(&primary, &standby, edits).await;
 
     standby.crash();
     proxy.release();
@@ -427,12 +433,7 @@ async fn lose_unconfirmed_object(edits: Edits) {
 
 async fn publish_incomplete_object() {
     let (primary, mut standby) = Server::pair().await;
-    let proxy = Proxy::start(&primary, ALL_RULES).await;
-    let broker = Broker::start(&[&url(&[proxy.port, standby.port])]).await;
-    broker.produce("before").await;
-    proxy.inject("WITH complete AS", Fault::HoldRequest);
-    broker.fill(9).await;
-    proxy.wait_for_fault().await;
+    let (proxy, _broker) = hold_segment_put(&primary, &standby, ALL_RULES).await;
 
     primary.sql("DELETE FROM straum.objects WHERE key IS NULL").await;
     standby.crash();
