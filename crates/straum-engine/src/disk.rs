@@ -280,7 +280,10 @@ impl<F: FileSystem> DiskStorage<F> {
         self.check_compaction_allowed(commands)?;
         self.describe_predecessor(state);
         let size_bytes = commands.iter().map(encoded_len).sum();
-        if !self.can_fit(size_bytes, class) || self.exceeds_memory_limit() {
+        if !self.can_fit(size_bytes, class)
+            || self.exceeds_memory_limit()
+            || !self.reserve_for_state(state, class)
+        {
             self.make_room(state, size_bytes, class)?;
             self.describe_predecessor(state); // Finishing a sort may have added an entry.
             self.check_compaction_allowed(commands)?;
@@ -468,6 +471,7 @@ impl<F: FileSystem> DiskStorage<F> {
         sort_job.source_ops = self.wal.queued_op_count();
         self.expects_retention = sort_job.retains_wal();
         self.space.has_pinned_garbage &= sort_job.retains_wal();
+        self.space.frozen_bytes = state.snapshot_bytes();
         self.sort_job = Some(sort_job);
         self.sort_debt_bytes = 0;
     }

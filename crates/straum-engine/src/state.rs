@@ -38,7 +38,7 @@ use snapshot_map::SnapshotMap;
 use topics::TopicIndexes;
 use transactions::Transaction;
 
-/// The approximate size of a log's row in a sorted segment, excluding the log name.
+/// The approximate size of a log's row or a short item in a sorted segment, excluding byte strings.
 const ESTIMATED_ROW_BYTES: u64 = 16;
 
 /// The approximate size of a committed offset, register or producer in a sorted segment.
@@ -392,7 +392,7 @@ impl State {
         self.shares.take_snapshot();
     }
 
-    /// Estimates the size of a sorted segment, excluding payloads.
+    /// Estimates the size of a sorted segment, excluding payloads, if its items have typical sizes.
     pub(crate) fn estimated_metadata_bytes(&self) -> u64 {
         self.logs.count() as u64 * ESTIMATED_ROW_BYTES
             + self.logs.name_bytes()
@@ -400,6 +400,28 @@ impl State {
             + (self.producers.len() + self.compacted_prefixes.len() + self.transactions.len())
                 * ESTIMATED_ITEM_BYTES
             + self.shares.len() * ESTIMATED_ITEM_BYTES
+    }
+
+    /// Like [`estimated_metadata_bytes`](Self::estimated_metadata_bytes), but follows everything
+    /// that a client can make larger. It errs on the high side.
+    pub(crate) fn snapshot_bytes(&self) -> u64 {
+        let short_items = self.logs.count() as u64
+            + self.committed_offsets.len()
+            + self.registers.len()
+            + self.compacted_prefixes.len()
+            + self.shares.len()
+            + self.logs.unstable.open_count();
+        let long_items =
+            self.producers.len() + self.transactions.len() + self.topics.in_flight.total;
+        short_items * ESTIMATED_ROW_BYTES
+            + long_items * ESTIMATED_ITEM_BYTES
+            + self.logs.name_bytes()
+            + self.committed_offsets.content_bytes()
+            + self.registers.content_bytes()
+            + self.compacted_prefixes.content_bytes()
+            + self.shares.content_bytes()
+            + self.transactions.content_bytes()
+            + self.topics.transaction_bytes
     }
 
     /// Returns the producers of the log in `slot`.

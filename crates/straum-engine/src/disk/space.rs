@@ -10,7 +10,8 @@
 //!
 //! The *reserve* is a preallocated file that protects the working space of one cycle from other
 //! programs. It is deleted only for a deletion or a rewrite that needs the space, and appends
-//! resume only once it has been restored.
+//! resume only once it has been restored. Each cycle writes snapshots, so the reserve grows with the
+//! state. If it cannot, only deletions are accepted.
 
 use std::io;
 
@@ -32,6 +33,9 @@ const TAIL_DIVISOR: usize = 1_024;
 
 /// Enough for the segment header and one short entry.
 const MIN_SMALL_SEGMENT_BYTES: u32 = 128;
+
+/// The number of snapshots that the reserve has room for.
+const RESERVED_SNAPSHOTS: u64 = 4;
 
 const NO_HEADROOM: &str =
     "out of disk space (the remaining space is reserved for reclaiming deleted data)";
@@ -84,6 +88,8 @@ pub(super) struct DiskSpace {
     /// Whether the WAL or the newest sorted segment may hold dead payloads, or data has been
     /// deleted since that segment was frozen.
     pub(super) has_pinned_garbage: bool,
+    /// The [`State::snapshot_bytes`] of the state that was last frozen.
+    pub(super) frozen_bytes: u64,
 }
 
 impl DiskSpace {
@@ -107,6 +113,7 @@ impl DiskSpace {
             full_reason: is_full.then(|| NO_HEADROOM.into()),
             rejected: None,
             has_pinned_garbage: active.is_some(),
+            frozen_bytes: 0,
         }
     }
 
@@ -143,6 +150,16 @@ impl<F: FileSystem> DiskStorage<F> {
         self.wal.can_fit(size_bytes + self.settings.segment_bytes as usize / TAIL_DIVISOR)
             || self.wal.can_fit(size_bytes)
                 && (class == WriteClass::Deletion || self.wal.is_empty())
+    }
+
+    /// Extends the reserve if the state has outgrown it. Returns `false` if there is no space for
+    /// that, so the active segment must take no further write of this class.
+    pub(super) fn reserve_for_state(&mut self, state: &State, class: WriteClass) -> bool {
+        let slack_bytes = u64::from(self.settings.segment_bytes) / 2;
+        class == WriteClass::Deletion
+            || RESERVED_SNAPSHOTS * state.snapshot_bytes() <= slack_bytes
+            || self.missing_reserve_bytes(state) <= slack_bytes
+            || self.restore_reserve(state, self.sort_bytes(state)).is_ok()
     }
 
     /// Rolls to a segment that a write of this size and class may use.
@@ -271,7 +288,9 @@ impl<F: FileSystem> DiskStorage<F> {
                 Err(rejection) => return Err(rejection),
             }
             let may_free_space = self.has_rewrite_work() && !self.rewriter.is_waiting_for_space();
-            if self.space.has_pinned_garbage && !may_free_space {
+            let step_bytes = u64::from(self.settings.step_bytes());
+            let has_shrunk = state.snapshot_bytes() + step_bytes < self.space.frozen_bytes;
+            if (self.space.has_pinned_garbage || has_shrunk) && !may_free_space {
                 return self.unpin_garbage(state);
             }
         }
@@ -307,7 +326,7 @@ impl<F: FileSystem> DiskStorage<F> {
         let newest = self.sorted.segments().last();
         let stored =
             newest.map_or(0, |newest| newest.trailer.size_bytes - newest.trailer.state_pos);
-        state.estimated_metadata_bytes().max(stored)
+        state.snapshot_bytes().max(stored)
     }
 
     /// Estimates the space that sorting the active segment needs.
@@ -330,7 +349,7 @@ impl<F: FileSystem> DiskStorage<F> {
     /// snapshots for a small segment and a rewrite.
     fn target_reserve_bytes(&self, state: &State) -> u64 {
         let segment_bytes = u64::from(self.next_segment_bytes(state));
-        let mut target_bytes = 2 * segment_bytes + 4 * self.snapshot_bytes(state);
+        let mut target_bytes = 2 * segment_bytes + RESERVED_SNAPSHOTS * self.snapshot_bytes(state);
         if self.is_active_segment_small() {
             // A disk that held only one regular segment must be able to return to one.
             target_bytes -= segment_bytes / 8;

@@ -103,17 +103,29 @@ impl Footprint<Box<[u8]>> for StoredOffset {
     fn footprint(&self, key: &Box<[u8]>) -> u64 {
         offset_bytes(key.len(), self.metadata.len())
     }
+
+    fn content_bytes(&self, key: &Box<[u8]>) -> usize {
+        key.len() + self.metadata.len()
+    }
 }
 
 impl Footprint<Box<[u8]>> for SharePartition {
     fn footprint(&self, key: &Box<[u8]>) -> u64 {
         share_partition_bytes(key.len())
     }
+
+    fn content_bytes(&self, key: &Box<[u8]>) -> usize {
+        key.len()
+    }
 }
 
 impl Footprint<Box<str>> for Register {
     fn footprint(&self, name: &Box<str>) -> u64 {
         register_bytes(name, self.value.len())
+    }
+
+    fn content_bytes(&self, name: &Box<str>) -> usize {
+        name.len() + self.value.len()
     }
 
     fn is_in_subtotal(name: &Box<str>) -> bool {
@@ -131,11 +143,19 @@ impl Footprint<LogId> for CompactedPrefix {
     fn footprint(&self, _: &LogId) -> u64 {
         register_bytes(&self.log_name, self.checkpoint.len())
     }
+
+    fn content_bytes(&self, _: &LogId) -> usize {
+        self.log_name.len() + self.checkpoint.len()
+    }
 }
 
 impl Footprint<Arc<str>> for Transaction {
     fn footprint(&self, id: &Arc<str>) -> u64 {
         TRANSACTIONAL_ID_BYTES + allocation_bytes(id.len())
+    }
+
+    fn content_bytes(&self, id: &Arc<str>) -> usize {
+        id.len()
     }
 }
 

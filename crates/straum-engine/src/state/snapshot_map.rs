@@ -10,9 +10,27 @@ pub(crate) trait Footprint<K> {
     /// Estimates the memory of the entry and of its indexes, in bytes.
     fn footprint(&self, key: &K) -> u64;
 
+    /// Returns the size of the entry's names and byte strings, in bytes.
+    fn content_bytes(&self, _key: &K) -> usize {
+        0
+    }
+
     /// Returns whether the entry also counts toward [`SnapshotMap::subtotal_bytes`].
     fn is_in_subtotal(_key: &K) -> bool {
         false
+    }
+}
+
+/// What an entry adds to the totals of its map.
+#[derive(Clone, Copy, Default)]
+struct Cost {
+    bytes: u64,
+    content_bytes: usize,
+}
+
+impl Cost {
+    fn of<K>(key: &K, value: &impl Footprint<K>) -> Self {
+        Self { bytes: value.footprint(key), content_bytes: value.content_bytes(key) }
     }
 }
 
@@ -30,6 +48,7 @@ pub(crate) struct SnapshotMap<K, V> {
     /// The total [`Footprint`] of the entries.
     bytes: u64,
     subtotal_bytes: u64,
+    content_bytes: usize,
 }
 
 impl<K, V> Default for SnapshotMap<K, V> {
@@ -41,6 +60,7 @@ impl<K, V> Default for SnapshotMap<K, V> {
             len: 0,
             bytes: 0,
             subtotal_bytes: 0,
+            content_bytes: 0,
         }
     }
 }
@@ -80,9 +100,9 @@ impl<K: Ord + Clone, V: Clone + Footprint<K>> SnapshotMap<K, V> {
     }
 
     pub(crate) fn insert(&mut self, key: K, value: V) {
-        let old_bytes = self.get(&key).map(|old| old.footprint(&key));
-        self.len += u64::from(old_bytes.is_none());
-        self.recharge(&key, old_bytes.unwrap_or(0), value.footprint(&key));
+        let old_cost = self.get(&key).map(|old| Cost::of(&key, old));
+        self.len += u64::from(old_cost.is_none());
+        self.recharge(&key, old_cost.unwrap_or_default(), Cost::of(&key, &value));
         if self.has_snapshot {
             self.changes.insert(key, Some(value));
         } else {
@@ -92,21 +112,22 @@ impl<K: Ord + Clone, V: Clone + Footprint<K>> SnapshotMap<K, V> {
 
     /// Removes a key, and returns whether it was present.
     pub(crate) fn remove(&mut self, key: &K) -> bool {
-        let old_bytes = if self.has_snapshot {
-            let old_bytes = self.get(key).map(|old| old.footprint(key));
-            old_bytes.inspect(|_| _ = self.changes.insert(key.clone(), None))
+        let old_cost = if self.has_snapshot {
+            let old_cost = self.get(key).map(|old| Cost::of(key, old));
+            old_cost.inspect(|_| _ = self.changes.insert(key.clone(), None))
         } else {
-            self.base.remove(key).map(|old| old.footprint(key))
+            self.base.remove(key).map(|old| Cost::of(key, &old))
         };
-        self.len -= u64::from(old_bytes.is_some());
-        self.recharge(key, old_bytes.unwrap_or(0), 0);
-        old_bytes.is_some()
+        self.len -= u64::from(old_cost.is_some());
+        self.recharge(key, old_cost.unwrap_or_default(), Cost::default());
+        old_cost.is_some()
     }
 
-    fn recharge(&mut self, key: &K, old_bytes: u64, new_bytes: u64) {
-        self.bytes = self.bytes - old_bytes + new_bytes;
+    fn recharge(&mut self, key: &K, old: Cost, new: Cost) {
+        self.bytes = self.bytes - old.bytes + new.bytes;
+        self.content_bytes = self.content_bytes - old.content_bytes + new.content_bytes;
         if V::is_in_subtotal(key) {
-            self.subtotal_bytes = self.subtotal_bytes - old_bytes + new_bytes;
+            self.subtotal_bytes = self.subtotal_bytes - old.bytes + new.bytes;
         }
     }
 
@@ -122,6 +143,11 @@ impl<K: Ord + Clone, V: Clone + Footprint<K>> SnapshotMap<K, V> {
     /// Returns the part of [`bytes`](Self::bytes) that [`Footprint::is_in_subtotal`] selects.
     pub(crate) fn subtotal_bytes(&self) -> u64 {
         self.subtotal_bytes
+    }
+
+    /// Returns the total [`Footprint::content_bytes`] of the entries.
+    pub(crate) fn content_bytes(&self) -> u64 {
+        self.content_bytes as u64
     }
 
     /// Returns all entries from key `first` on, in order.

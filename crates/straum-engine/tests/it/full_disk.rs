@@ -3,7 +3,10 @@
 use crate::common::{SimulatedEngine, now, open, options, read_from};
 use straum_engine::files::FileSystem;
 use straum_engine::files::simulated::SimulatedFileSystem;
-use straum_engine::{Command, Rejection, WriteBatch};
+use straum_engine::{
+    Command, DeliveryRules, OffsetCommitMode, Rejection, ShareAction, ShareCommand, ShareRanges,
+    Transition, WriteBatch,
+};
 
 const SEGMENT_BYTES: u32 = 32 * 1024;
 
@@ -162,4 +165,66 @@ fn larger_segment_size_is_not_mistaken_for_a_full_disk() {
 
     assert_eq!(engine.disk_full_reason(), None);
     engine.append("log", b"record").unwrap();
+}
+
+/// Returns a write batch that adds about 1 KiB to each snapshot, and a command that removes it.
+fn state_change(kind: usize, name: &str) -> (WriteBatch, Command<'_>) {
+    let (group, log, value) = (name, "log-0", &[1; 1_000]);
+    let mode = OffsetCommitMode::Overwrite;
+    let share = |action| Command::Share(ShareCommand { group, log, action });
+    match kind {
+        0 => (
+            Command::CommitOffset { group, log, offset: 0, metadata: value, mode }.into(),
+            Command::DeleteOffset { group, log },
+        ),
+        1 => (
+            Command::SetRegister { name, value: Some(value) }.into(),
+            Command::SetRegister { name, value: None },
+        ),
+        _ => {
+            let mut batch =
+                WriteBatch::from(share(ShareAction::Seek { offset: 0, if_absent: true }));
+            let renewals = (0..12).map(|n| (2 * n..2 * n + 1, Transition::Renew));
+            let rules = DeliveryRules {
+                delivery_limit: 5,
+                has_dead_letter_queue: false,
+                max_in_flight: 30,
+            };
+            for transitions in [vec![(0..24, Transition::Acquire(0))], renewals.collect()] {
+                let (member, buffer) = (&"m".repeat(36), &mut Vec::new());
+                let ranges = ShareRanges::encode(&transitions, buffer);
+                let action =
+                    ShareAction::Update { member, session: 1, rules, budget: u64::MAX, ranges };
+                batch.push(&Command::Share(ShareCommand { group, log, action }));
+            }
+            (batch, share(ShareAction::Delete))
+        }
+    }
+}
+
+#[test]
+fn disk_that_was_filled_by_a_growing_state_can_be_emptied() {
+    for kind in 0..3 {
+        for free_kib in (0..200).step_by(20) {
+            println!("kind {kind}, {free_kib} KiB");
+            let mut disk = FullDisk::new(4, PAYLOAD_BYTES[1], usize::MAX);
+            disk.files.set_capacity(20 * u64::from(SEGMENT_BYTES) + free_kib * 1_024);
+            let mut names = Vec::new();
+            for name in (0..500).map(|n| n.to_string()) {
+                disk.engine.sync(now(2_000)).unwrap();
+                if disk.engine.write(&state_change(kind, &name).0).is_ok() {
+                    names.push(name);
+                }
+            }
+            // These free nothing, and use up any segment.
+            (0..1_000).for_each(|_| disk.truncate_all(0));
+            disk.truncate_all(u64::MAX);
+            for name in &names {
+                let mut removal = WriteBatch::from(state_change(kind, name).1);
+                removal.allow_reserve();
+                disk.write(&removal);
+            }
+            disk.assert_recovers();
+        }
+    }
 }
