@@ -9,11 +9,11 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 use kafka_protocol::error::ResponseError;
 use straum_engine::{Outcome, WriteBatch};
-use tokio::sync::MutexGuard;
 use tokio::time::{Instant, timeout_at};
 
 use super::call::{ApiCall, CloseConnection};
 use crate::broker::WriteError;
+use crate::limits::per_user::FairLockGuard;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::topics::MAX_TOTAL_PARTITIONS;
 
@@ -110,7 +110,7 @@ impl<'a> AdminOperation<'a> {
     async fn propose_from<T>(
         &self,
         mut image: Arc<MetadataImage>,
-        mut turn: Option<MutexGuard<'a, ()>>,
+        mut turn: Option<FairLockGuard<'a>>,
         plan: impl Fn(&MetadataImage) -> Result<(WriteBatch, T), ApiError>,
     ) -> Result<(T, Vec<Outcome>), ApiError> {
         let broker = &self.call.server.broker;
@@ -153,11 +153,12 @@ impl<'a> AdminOperation<'a> {
 
     /// Waits until no other large write batch is in flight. A small request can rewrite a large
     /// register, and concurrent ones would fill the memory and the journal's queue, only to conflict.
-    async fn wait_for_turn(&self) -> Result<MutexGuard<'a, ()>, ApiError> {
+    async fn wait_for_turn(&self) -> Result<FairLockGuard<'a>, ApiError> {
         let server = &self.call.server;
         let may_wait = server.limits.memory.check_may_wait().is_ok();
         let deadline = if may_wait { self.deadline } else { Instant::now() };
-        timeout_at(deadline, server.large_admin_write.lock()).await.map_err(|_| {
+        let turn = server.large_admin_write.lock(self.call.context.client.user_hash());
+        timeout_at(deadline, turn).await.map_err(|_| {
             (ResponseError::RequestTimedOut, "too many large changes are in progress".into())
         })
     }

@@ -38,7 +38,7 @@ pub(crate) async fn handle(
         }
         drop(image);
         call.expect_elements(usize::MAX);
-        let _turn = call.server.pattern_turn.lock().await;
+        let _turn = call.server.pattern_turn.lock(call.context.client.user_hash()).await;
         tokio::task::yield_now().await;
         validity = compile_nfa(pattern, usize::MAX)
             .map(drop)

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use straum_engine::system;
 use tokio::runtime::Handle;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::api::error_codes::ResponseErrors;
@@ -18,6 +18,7 @@ use crate::broker::activity::Activity;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::jobs::RequestScope;
 use crate::limits::Limits;
+use crate::limits::per_user::FairLock;
 use crate::metrics::Metrics;
 
 /// How long shutdown waits for clients to read their responses and for the broker to deregister.
@@ -40,7 +41,7 @@ pub struct ServerState {
     /// the other connections of that thread.
     pub large_requests: Option<Handle>,
     /// Held to compile a subscription's pattern there, so that those occupy only one thread.
-    pub(super) pattern_turn: Mutex<()>,
+    pub(super) pattern_turn: FairLock,
     /// The SASL authentication state.
     pub auth: Authenticator,
     /// The prefetcher for consumers that are catching up from object storage.
@@ -49,7 +50,7 @@ pub struct ServerState {
     pub(super) share_sessions: Arc<ShareSessions>,
     pub(super) share_acquisitions: ProposedAcquisitions,
     /// Held by the admin request whose large write batch is in flight.
-    pub(super) large_admin_write: Mutex<()>,
+    pub(super) large_admin_write: FairLock,
     is_stopping: watch::Sender<bool>,
     has_left: watch::Sender<bool>,
 }
@@ -64,10 +65,10 @@ impl ServerState {
             fetch_sessions: FetchSessionCache::new(&limits.memory),
             share_sessions: ShareSessions::new(broker.clone(), metrics.clone()),
             share_acquisitions: ProposedAcquisitions::default(),
-            large_admin_write: Mutex::default(),
+            large_admin_write: FairLock::default(),
             limits,
             large_requests: None,
-            pattern_turn: ().into(),
+            pattern_turn: FairLock::default(),
             activity: Activity::new(system::now()),
             broker,
             metrics,
