@@ -164,6 +164,8 @@ struct Ledger {
     idle_bytes: usize,
     /// The part of `used_bytes` that was reserved to receive requests.
     received_bytes: usize,
+    /// The part of `used_bytes` that waiting long polls may keep: up to [`SMALL_BYTES`] each.
+    parked_bytes: usize,
     heap_bytes: fn() -> usize,
     max_heap_bytes: usize,
     /// The smallest size of the heap since load was last shed.
@@ -304,6 +306,7 @@ impl MemoryBudget {
             used_bytes: 0,
             idle_bytes: 0,
             received_bytes: 0,
+            parked_bytes: 0,
             heap_bytes: || 0,
             max_heap_bytes: usize::MAX,
             low_heap_bytes: usize::MAX,
@@ -440,13 +443,14 @@ impl Ledger {
     }
 
     /// Returns the memory that is not reserved, but that a connection cannot have because the heap
-    /// is near its limit. It is attributed to the requests of the other connections.
+    /// is near its limit. It is attributed to the requests of the other connections, except for
+    /// long polls, which allocate nothing while they wait.
     fn unreserved_bytes(&self, connection: usize) -> usize {
         let room_bytes = self.max_heap_bytes.saturating_sub((self.heap_bytes)());
         let others_bytes = self.used_bytes - self.idle_bytes - self.connections[connection].bytes;
         let lacking_bytes =
             self.capacity_bytes.saturating_sub(self.used_bytes).saturating_sub(room_bytes);
-        lacking_bytes.min(others_bytes * (MAX_UNDERESTIMATE - 1))
+        lacking_bytes.min(others_bytes.saturating_sub(self.parked_bytes) * (MAX_UNDERESTIMATE - 1))
     }
 
     fn free_bytes(&self, connection: usize) -> usize {
@@ -672,15 +676,13 @@ impl Ledger {
     }
 
     /// Limits the total of the connections that [`evict_for`](Self::evict_for) may spare one by one,
-    /// once a request that would fit beside that limit has waited too long.
+    /// once a request has waited too long, so that it fits beside them.
     fn evict_crowd(&mut self, now: Instant) {
         let unit = self.capacity_bytes / 16;
-        if !self.all_waiters().any(|(_, it)| {
-            now >= it.since + BUSY_CLIENT_TIMEOUT
-                && self.weights(it.connection).1 + it.bytes <= 4 * unit
-        }) {
-            return;
-        }
+        let overdue = self.all_waiters().filter(|(_, it)| now >= it.since + BUSY_CLIENT_TIMEOUT);
+        let needs = overdue.map(|(_, it)| self.weights(it.connection).1 + it.bytes);
+        let Some(needed_bytes) = needs.max() else { return };
+        let max_crowd_bytes = 14 * unit - needed_bytes.clamp(4 * unit, 8 * unit);
         let (mut crowd, mut crowd_bytes) = (BinaryHeap::new(), 0);
         for (id, connection) in self.connections.iter().filter(|(_, it)| !it.is_evicted) {
             let waits_for = |on| connection.blocked.iter().any(|(_, it)| it.on == on);
@@ -693,7 +695,7 @@ impl Ledger {
                 crowd.push((connection.bytes, id));
             }
         }
-        while crowd_bytes > 10 * unit
+        while crowd_bytes > max_crowd_bytes
             && let Some((bytes, id)) = crowd.pop()
         {
             crowd_bytes -= bytes + self.connections[id].idle_bytes;
@@ -884,8 +886,13 @@ impl Account {
     pub fn blocked(&self, on: BlockedOn) -> Blocked<'_> {
         let now = Instant::now();
         let entry = BlockedEntry { on, since: now, progress_at: now };
-        let id = self.budget.lock().connections[self.id].blocked.insert(entry);
-        Blocked { account: self, id, transferred_bytes: 0 }
+        let mut ledger = self.budget.lock();
+        let connection = &mut ledger.connections[self.id];
+        let id = connection.blocked.insert(entry);
+        let parked_bytes =
+            if on == BlockedOn::LongPoll { connection.bytes.min(SMALL_BYTES) } else { 0 };
+        ledger.parked_bytes += parked_bytes;
+        Blocked { account: self, id, transferred_bytes: 0, parked_bytes }
     }
 }
 
@@ -907,6 +914,7 @@ pub struct Blocked<'a> {
     account: &'a Account,
     id: usize,
     transferred_bytes: usize,
+    parked_bytes: usize,
 }
 
 impl Blocked<'_> {
@@ -923,7 +931,9 @@ impl Blocked<'_> {
 
 impl Drop for Blocked<'_> {
     fn drop(&mut self) {
-        self.account.budget.lock().connections[self.account.id].blocked.remove(self.id);
+        let mut ledger = self.account.budget.lock();
+        ledger.connections[self.account.id].blocked.remove(self.id);
+        ledger.parked_bytes -= self.parked_bytes;
     }
 }
 
@@ -1184,6 +1194,17 @@ mod tests {
         assert!((20..40).contains(&fill(&budget, "a", 100_000).len()));
         let largest = connect(&budget, "a").reserve(MB).await.unwrap();
         largest.grow(largest.max_growth_bytes()).await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_consumers_are_not_blamed_for_a_full_heap() {
+        let budget = budget_with_heap_limit();
+        let poll = |_| connect(&budget, "a").reserve(8_000).now_or_never().unwrap().unwrap();
+        let polls: Vec<_> = (0..700).map(poll).collect();
+        let _waiting: Vec<_> =
+            polls.iter().map(|it| it.account.blocked(BlockedOn::LongPoll)).collect();
+        HEAP_BYTES.set(500 * MB);
+        assert!(connect(&budget, "a").reserve(MB).now_or_never().is_some());
     }
 
     #[tokio::test(start_paused = true)]

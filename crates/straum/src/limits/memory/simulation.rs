@@ -287,6 +287,25 @@ async fn idle_connections_with_sessions_or_histories_do_not_starve_large_request
 }
 
 #[tokio::test(start_paused = true)]
+async fn idle_consumers_do_not_starve_the_largest_request() {
+    let budget = MemoryBudget::new(CAPACITY_BYTES, PinnedMemory::default());
+    let mut consumers = JoinSet::new();
+    for number in 0..MemoryBudget::max_connections(CAPACITY_BYTES, CONNECTION_BYTES) {
+        let account = budget.open_account((number % 3).to_string(), CONNECTION_BYTES);
+        let poll = account.reserve(4_000).await.unwrap();
+        consumers.spawn(async move {
+            let _blocked = [BlockedOn::Broker, BlockedOn::LongPoll].map(|on| account.blocked(on));
+            account.evicted().await;
+            drop(poll);
+        });
+    }
+    let workload = Workload::well_behaved([1_000, 1_000, budget.max_request_bytes() - 2_000]);
+    let ends_at = Instant::now() + LOAD_TIME;
+    let longest = run_client(Arc::clone(&budget), "0".into(), workload, 1, ends_at).await;
+    assert!(longest < 2 * BUSY_CLIENT_TIMEOUT, "{longest:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn series_of_huge_requests_does_not_starve_the_hosts_of_idle_consumers() {
     for (seed, mut rng) in seeds() {
         let budget = MemoryBudget::new(CAPACITY_BYTES, PinnedMemory::default());
