@@ -676,13 +676,16 @@ impl Ledger {
     }
 
     /// Limits the total of the connections that [`evict_for`](Self::evict_for) may spare one by one,
-    /// once a request has waited too long, so that it fits beside them.
+    /// once a request that would fit beside that limit has waited too long. A lower limit would let
+    /// a client's idle connections, which are never evicted, crowd out everyone else's requests.
     fn evict_crowd(&mut self, now: Instant) {
         let unit = self.capacity_bytes / 16;
-        let overdue = self.all_waiters().filter(|(_, it)| now >= it.since + BUSY_CLIENT_TIMEOUT);
-        let needs = overdue.map(|(_, it)| self.weights(it.connection).1 + it.bytes);
-        let Some(needed_bytes) = needs.max() else { return };
-        let max_crowd_bytes = 14 * unit - needed_bytes.clamp(4 * unit, 8 * unit);
+        if !self.all_waiters().any(|(_, it)| {
+            now >= it.since + BUSY_CLIENT_TIMEOUT
+                && self.weights(it.connection).1 + it.bytes <= 4 * unit
+        }) {
+            return;
+        }
         let (mut crowd, mut crowd_bytes) = (BinaryHeap::new(), 0);
         for (id, connection) in self.connections.iter().filter(|(_, it)| !it.is_evicted) {
             let waits_for = |on| connection.blocked.iter().any(|(_, it)| it.on == on);
@@ -695,7 +698,7 @@ impl Ledger {
                 crowd.push((connection.bytes, id));
             }
         }
-        while crowd_bytes > max_crowd_bytes
+        while crowd_bytes > 10 * unit
             && let Some((bytes, id)) = crowd.pop()
         {
             crowd_bytes -= bytes + self.connections[id].idle_bytes;

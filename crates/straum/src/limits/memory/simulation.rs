@@ -287,7 +287,7 @@ async fn idle_connections_with_sessions_or_histories_do_not_starve_large_request
 }
 
 #[tokio::test(start_paused = true)]
-async fn idle_consumers_do_not_starve_the_largest_request() {
+async fn huge_request_does_not_evict_idle_consumers() {
     let budget = MemoryBudget::new(CAPACITY_BYTES, PinnedMemory::default());
     let mut consumers = JoinSet::new();
     for number in 0..MemoryBudget::max_connections(CAPACITY_BYTES, CONNECTION_BYTES) {
@@ -301,8 +301,8 @@ async fn idle_consumers_do_not_starve_the_largest_request() {
     }
     let workload = Workload::well_behaved([1_000, 1_000, budget.max_request_bytes() - 2_000]);
     let ends_at = Instant::now() + LOAD_TIME;
-    let longest = run_client(Arc::clone(&budget), "0".into(), workload, 1, ends_at).await;
-    assert!(longest < 2 * BUSY_CLIENT_TIMEOUT, "{longest:?}");
+    run_client(Arc::clone(&budget), "0".into(), workload, 1, ends_at).await;
+    assert_eq!(budget.usage().evictions, 0);
 }
 
 #[tokio::test(start_paused = true)]
