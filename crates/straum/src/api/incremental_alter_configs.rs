@@ -92,6 +92,19 @@ pub(super) struct ConfigAlteration<'a> {
     pub(super) changes: Result<Vec<(&'a str, ConfigChange<'a>)>, ApiError>,
 }
 
+impl ConfigAlteration<'_> {
+    /// Returns whether a full disk must accept this change, as it must a shorter retention. Lists
+    /// could grow the state until there is no room left for the snapshots of a deletion.
+    fn may_use_reserve(&self) -> bool {
+        let is_short = |(_, change): &(_, ConfigChange<'_>)| match change {
+            ConfigChange::Set(value) => value.len() <= "-9223372036854775808".len(),
+            ConfigChange::Append(value) => *value == "delete",
+            ConfigChange::Reset | ConfigChange::Subtract(_) => true,
+        };
+        self.resource.0 != GROUP_RESOURCE && self.changes.iter().flatten().all(is_short)
+    }
+}
+
 /// Alters the configs of resources, and returns the result for each.
 pub(super) async fn alter_configs(
     call: &ApiCall,
@@ -109,8 +122,8 @@ pub(super) async fn alter_configs(
                 return Err((ResponseError::InvalidRequest, reason.into()));
             }
             let mut batch = plan_alteration(call, image, node_id, alteration)?;
-            if alteration.resource.0 != GROUP_RESOURCE {
-                batch.allow_reserve(); // A shorter retention empties a full disk.
+            if alteration.may_use_reserve() {
+                batch.allow_reserve();
             }
             Ok((if validate_only { WriteBatch::default() } else { batch }, ()))
         };
@@ -284,4 +297,25 @@ fn plan_broker_configs(
     GroupConfigs::new(None, &configs).validate()?;
     batch.push(&set_register(BROKER_CONFIGS, to_json(&configs.dynamic_configs).as_bytes()));
     Ok(batch)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_short_changes_may_use_the_reserve_of_a_full_disk() {
+        let replicas = "0:1,".repeat(100);
+        for (change, expected) in [
+            (ConfigChange::Set("9223372036854775807"), true),
+            (ConfigChange::Reset, true),
+            (ConfigChange::Set(&replicas), false),
+            (ConfigChange::Append("0:1"), false),
+        ] {
+            let changes = Ok(vec![("name", change)]);
+            let alteration =
+                ConfigAlteration { resource: (TOPIC_RESOURCE, "t"), resets_others: false, changes };
+            assert_eq!(alteration.may_use_reserve(), expected);
+        }
+    }
 }
