@@ -236,7 +236,8 @@ impl<F: FileSystem> DiskStorage<F> {
         may_use_reserve: bool,
         mut on_outcome: impl FnMut(Outcome),
     ) -> Result<(), Rejection> {
-        self.ensure_capacity(state, commands, WriteClass::of(commands, may_use_reserve))?;
+        let class = WriteClass::of(commands, may_use_reserve, self.settings.is_large(state));
+        self.ensure_capacity(state, commands, class)?;
         for command in commands {
             if self.rewriter.track_command(command, state) {
                 self.deletions_end = self.wal.end().position + 1;

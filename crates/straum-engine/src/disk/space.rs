@@ -52,13 +52,18 @@ pub(super) enum WriteClass {
 }
 
 impl WriteClass {
-    pub(super) fn of(commands: &[Command<'_>], may_use_reserve: bool) -> Self {
+    /// A large state may be what fills the disk, so commands that shrink it count as deletions.
+    pub(super) fn of(
+        commands: &[Command<'_>],
+        may_use_reserve: bool,
+        is_state_large: bool,
+    ) -> Self {
         let class = |command: &Command<'_>| match command {
             _ if command.appended_log().is_some() => Self::Append,
             Command::DeleteTopic { .. } | Command::DeleteLog { .. } | Command::Truncate { .. } => {
                 Self::Deletion
             }
-            _ if may_use_reserve => Self::Deletion,
+            _ if may_use_reserve || is_state_large && may_shrink_state(command) => Self::Deletion,
             _ => Self::Metadata,
         };
         commands.iter().map(class).min().unwrap_or(Self::Metadata)
@@ -74,6 +79,19 @@ pub(super) fn shrinks_snapshot(command: &Command<'_>) -> bool {
             | Command::ExpireOffset { .. }
             | Command::Share(ShareCommand { action: ShareAction::Delete, .. })
     )
+}
+
+/// Like [`shrinks_snapshot`], but includes the commands that clients and timers send all the time.
+fn may_shrink_state(command: &Command<'_>) -> bool {
+    shrinks_snapshot(command)
+        || matches!(
+            command,
+            Command::SetRegister { value: None, .. }
+                | Command::EndTransaction(_)
+                | Command::ExpireProducers(_)
+                | Command::ExpireTransactionalIds(_)
+                | Command::Share(ShareCommand { action: ShareAction::Release { .. }, .. })
+        )
 }
 
 #[derive(Debug)]
@@ -128,6 +146,16 @@ impl DiskSettings {
         self.segment_bytes / 32
     }
 
+    /// Returns by how much the reserve may lag behind the state.
+    fn reserve_slack_bytes(&self) -> u64 {
+        u64::from(self.segment_bytes) / 2
+    }
+
+    /// Returns whether a state takes more of the reserve than its slack.
+    pub(super) fn is_large(&self, state: &State) -> bool {
+        RESERVED_SNAPSHOTS * state.snapshot_bytes() > self.reserve_slack_bytes()
+    }
+
     fn is_small(&self, segment: &ActiveSegment) -> bool {
         segment.header.size_bytes < self.segment_bytes
     }
@@ -155,10 +183,9 @@ impl<F: FileSystem> DiskStorage<F> {
     /// Extends the reserve if the state has outgrown it. Returns `false` if there is no space for
     /// that, so the active segment must take no further write of this class.
     pub(super) fn reserve_for_state(&mut self, state: &State, class: WriteClass) -> bool {
-        let slack_bytes = u64::from(self.settings.segment_bytes) / 2;
         class == WriteClass::Deletion
-            || RESERVED_SNAPSHOTS * state.snapshot_bytes() <= slack_bytes
-            || self.missing_reserve_bytes(state) <= slack_bytes
+            || !self.settings.is_large(state)
+            || self.missing_reserve_bytes(state) <= self.settings.reserve_slack_bytes()
             || self.restore_reserve(state, self.sort_bytes(state)).is_ok()
     }
 
@@ -277,7 +304,7 @@ impl<F: FileSystem> DiskStorage<F> {
         }
         if self.full_reason().is_some() {
             // The reserve cannot shrink, so it is recreated if the state has become much smaller.
-            let slack_bytes = u64::from(self.settings.segment_bytes) / 2;
+            let slack_bytes = self.settings.reserve_slack_bytes();
             if self.space.reserve_bytes > self.target_reserve_bytes(state) + slack_bytes {
                 self.release_reserve()?;
             }

@@ -218,11 +218,14 @@ fn disk_that_was_filled_by_a_growing_state_can_be_emptied() {
             }
             // These free nothing, and use up any segment.
             (0..1_000).for_each(|_| disk.truncate_all(0));
+            // Whichever fills the disk can be deleted first.
+            let (first, last) = names.split_at(names.len() / 2);
+            for name in first {
+                disk.write(&state_change(kind, name).1.into());
+            }
             disk.truncate_all(u64::MAX);
-            for name in &names {
-                let mut removal = WriteBatch::from(state_change(kind, name).1);
-                removal.allow_reserve();
-                disk.write(&removal);
+            for name in last {
+                disk.write(&state_change(kind, name).1.into());
             }
             disk.assert_recovers();
         }
