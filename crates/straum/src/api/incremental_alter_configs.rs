@@ -93,15 +93,19 @@ pub(super) struct ConfigAlteration<'a> {
 }
 
 impl ConfigAlteration<'_> {
-    /// Returns whether a full disk must accept this change, as it must a shorter retention. Lists
-    /// could grow the state until there is no room left for the snapshots of a deletion.
+    /// Returns whether a full disk must accept this change, as it must a shorter retention. Other
+    /// configs could grow the state until there is no room left for the snapshots of a deletion.
     fn may_use_reserve(&self) -> bool {
-        let is_short = |(_, change): &(_, ConfigChange<'_>)| match change {
+        let is_short = |change: &ConfigChange<'_>| match change {
             ConfigChange::Set(value) => value.len() <= "-9223372036854775808".len(),
             ConfigChange::Append(value) => *value == "delete",
             ConfigChange::Reset | ConfigChange::Subtract(_) => true,
         };
-        self.resource.0 != GROUP_RESOURCE && self.changes.iter().flatten().all(is_short)
+        self.resource.0 != GROUP_RESOURCE
+            && self.changes.iter().flatten().all(|(name, change)| {
+                (name.contains("retention.") || name.ends_with("cleanup.policy"))
+                    && is_short(change)
+            })
     }
 }
 
@@ -304,15 +308,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_short_changes_may_use_the_reserve_of_a_full_disk() {
-        let replicas = "0:1,".repeat(100);
-        for (change, expected) in [
-            (ConfigChange::Set("9223372036854775807"), true),
-            (ConfigChange::Reset, true),
-            (ConfigChange::Set(&replicas), false),
-            (ConfigChange::Append("0:1"), false),
+    fn only_changes_of_retention_may_use_the_reserve_of_a_full_disk() {
+        let policies = "delete,".repeat(100);
+        for (name, change, expected) in [
+            ("retention.ms", ConfigChange::Set("9223372036854775807"), true),
+            ("cleanup.policy", ConfigChange::Reset, true),
+            ("cleanup.policy", ConfigChange::Set(&policies), false),
+            ("segment.ms", ConfigChange::Set("1"), false),
         ] {
-            let changes = Ok(vec![("name", change)]);
+            let changes = Ok(vec![(name, change)]);
             let alteration =
                 ConfigAlteration { resource: (TOPIC_RESOURCE, "t"), resets_others: false, changes };
             assert_eq!(alteration.may_use_reserve(), expected);
