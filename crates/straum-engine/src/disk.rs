@@ -27,7 +27,7 @@ use self::cache_policy::PageCachePolicy;
 use self::recovery::{RecoveredJournal, recover};
 use self::rewriting::{RewriteLimits, SegmentRewriter};
 use self::sorting::SortJob;
-use self::space::{DiskSpace, WriteClass, shrinks_snapshot};
+use self::space::{DiskSpace, WriteClass, only_shrinks_state, shrinks_snapshot};
 use self::wal::{ActiveSegment, Wal, WalFlush};
 use self::wal_refs::{RecentReaders, WalRefReader};
 use crate::chunk::{PayloadLocation, WalLocation, WalRef};
@@ -236,8 +236,10 @@ impl<F: FileSystem> DiskStorage<F> {
         may_use_reserve: bool,
         mut on_outcome: impl FnMut(Outcome),
     ) -> Result<(), Rejection> {
-        let class = WriteClass::of(commands, may_use_reserve, self.settings.is_large(state));
-        self.ensure_capacity(state, commands, class)?;
+        // A large state may be what fills the disk.
+        let may_use_reserve =
+            may_use_reserve || self.settings.is_large(state) && only_shrinks_state(commands, state);
+        self.ensure_capacity(state, commands, WriteClass::of(commands, may_use_reserve))?;
         for command in commands {
             if self.rewriter.track_command(command, state) {
                 self.deletions_end = self.wal.end().position + 1;

@@ -52,18 +52,13 @@ pub(super) enum WriteClass {
 }
 
 impl WriteClass {
-    /// A large state may be what fills the disk, so commands that shrink it count as deletions.
-    pub(super) fn of(
-        commands: &[Command<'_>],
-        may_use_reserve: bool,
-        is_state_large: bool,
-    ) -> Self {
+    pub(super) fn of(commands: &[Command<'_>], may_use_reserve: bool) -> Self {
         let class = |command: &Command<'_>| match command {
             _ if command.appended_log().is_some() => Self::Append,
             Command::DeleteTopic { .. } | Command::DeleteLog { .. } | Command::Truncate { .. } => {
                 Self::Deletion
             }
-            _ if may_use_reserve || is_state_large && may_shrink_state(command) => Self::Deletion,
+            _ if may_use_reserve => Self::Deletion,
             _ => Self::Metadata,
         };
         commands.iter().map(class).min().unwrap_or(Self::Metadata)
@@ -81,17 +76,25 @@ pub(super) fn shrinks_snapshot(command: &Command<'_>) -> bool {
     )
 }
 
-/// Like [`shrinks_snapshot`], but includes the commands that clients and timers send all the time.
-fn may_shrink_state(command: &Command<'_>) -> bool {
-    shrinks_snapshot(command)
-        || matches!(
-            command,
-            Command::SetRegister { value: None, .. }
-                | Command::EndTransaction(_)
-                | Command::ExpireProducers(_)
-                | Command::ExpireTransactionalIds(_)
-                | Command::Share(ShareCommand { action: ShareAction::Release { .. }, .. })
-        )
+/// Returns whether a write can only make the state smaller. Its registers count together, as when
+/// a group is rewritten without a member.
+pub(super) fn only_shrinks_state(commands: &[Command<'_>], state: &State) -> bool {
+    let (mut old_bytes, mut new_bytes) = (0, 0);
+    for command in commands {
+        match *command {
+            Command::SetRegister { name, value } => {
+                old_bytes += state.registers.get(name).map_or(0, |it| name.len() + it.value.len());
+                new_bytes += value.map_or(0, |value| name.len() + value.len());
+            }
+            Command::EndTransaction(_)
+            | Command::ExpireProducers(_)
+            | Command::ExpireTransactionalIds(_)
+            | Command::Share(ShareCommand { action: ShareAction::Release { .. }, .. }) => {}
+            _ if shrinks_snapshot(command) => {}
+            _ => return false,
+        }
+    }
+    new_bytes <= old_bytes
 }
 
 #[derive(Debug)]

@@ -167,7 +167,7 @@ fn larger_segment_size_is_not_mistaken_for_a_full_disk() {
     engine.append("log", b"record").unwrap();
 }
 
-/// Returns a write batch that adds about 1 KiB to each snapshot, and a command that removes it.
+/// Returns a write batch that adds about 1 KiB to each snapshot, and a command that undoes that.
 fn state_change(kind: usize, name: &str) -> (WriteBatch, Command<'_>) {
     let (group, log, value) = (name, "log-0", &[1; 1_000]);
     let mode = OffsetCommitMode::Overwrite;
@@ -179,7 +179,7 @@ fn state_change(kind: usize, name: &str) -> (WriteBatch, Command<'_>) {
         ),
         1 => (
             Command::SetRegister { name, value: Some(value) }.into(),
-            Command::SetRegister { name, value: None },
+            Command::SetRegister { name, value: Some(b"short") },
         ),
         _ => {
             let mut batch =
