@@ -94,7 +94,7 @@ pub(super) struct ConfigAlteration<'a> {
 
 impl ConfigAlteration<'_> {
     /// Returns whether a full disk must accept this change, as it must a shorter retention. Other
-    /// configs could grow the state until there is no room left for the snapshots of a deletion.
+    /// configs could grow the state until the snapshots of a deletion no longer fit.
     fn may_use_reserve(&self) -> bool {
         let is_short = |change: &ConfigChange<'_>| match change {
             ConfigChange::Set(value) => value.len() <= "-9223372036854775808".len(),
