@@ -154,11 +154,12 @@ impl<'a> AdminOperation<'a> {
     /// Waits until no other large write batch is in flight. A small request can rewrite a large
     /// register, and concurrent ones would fill the memory and the journal's queue, only to conflict.
     async fn wait_for_turn(&self) -> Result<FairLockGuard<'a>, ApiError> {
-        let server = &self.call.server;
-        let may_wait = server.limits.memory.check_may_wait().is_ok();
+        let (server, user) = (&self.call.server, self.call.context.client.user_hash());
+        // One request of each user may always wait, so that a flood fails only its own requests.
+        let may_wait = server.limits.memory.check_may_wait().is_ok()
+            || !server.large_admin_write.is_wanted_by(user);
         let deadline = if may_wait { self.deadline } else { Instant::now() };
-        let turn = server.large_admin_write.lock(self.call.context.client.user_hash());
-        timeout_at(deadline, turn).await.map_err(|_| {
+        timeout_at(deadline, server.large_admin_write.lock(user)).await.map_err(|_| {
             (ResponseError::RequestTimedOut, "too many large changes are in progress".into())
         })
     }

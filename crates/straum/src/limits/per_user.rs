@@ -50,6 +50,11 @@ impl FairLock {
         let user = self.users.get(hash).lock().await;
         FairLockGuard { _shared: self.shared.lock().await, _user: user }
     }
+
+    /// Returns whether the user with this hash holds the lock or is waiting for it.
+    pub fn is_wanted_by(&self, hash: u64) -> bool {
+        self.users.get(hash).try_lock().is_err()
+    }
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ use straum::api::session::Session;
 use straum::broker::BrokerOptions;
 use straum::limits::memory::{CONNECTION_BYTES, READ_THREAD_BYTES};
 use straum::limits::shares::{MIN_MEMORY_BYTES, MemoryShares};
+use straum::metadata::image::MetadataImage;
 use straum::metadata::registers::set_register;
 use straum::net::connection;
 use straum::net::listener::{ListenerConfig, anonymous_client};
@@ -161,17 +162,42 @@ async fn repeated_sync_is_not_answered_without_memory_for_the_assignment() {
     assert_eq!(client.call(&sync, 2).await.assignment.len(), 500_000);
 }
 
-#[tokio::test]
-async fn no_more_requests_wait_once_too_many_old_versions_of_topics_are_held() {
-    let server = small_server();
-    let (memory, mut client) = (&server.limits.memory, Client::new(&server));
+/// Creates topic `t`, and holds old versions of it until no more requests may wait.
+async fn pin_old_topics(server: &Arc<ServerState>) -> Vec<Arc<MetadataImage>> {
+    let (mut client, mut held) = (Client::new(server), Vec::new());
     client.create_topic("t", 5_000, &[]).await;
-    let mut held = Vec::new();
-    while memory.check_may_wait().is_ok() {
+    while server.limits.memory.check_may_wait().is_ok() {
         assert!(held.len() < 100, "old versions are not counted");
         held.push(server.broker.image());
         client.call(&create_partitions("t", 5_000 + i32::try_from(held.len()).unwrap()), 3).await;
     }
+    held
+}
+
+#[tokio::test]
+async fn one_large_change_of_each_user_may_wait_however_much_is_pinned() {
+    let server = small_server();
+    let replicas = vec!["0:0"; 5_000].join(",");
+    let users = ["User:a", "User:b", "User:c", "User:d"];
+    for user in users {
+        let configs = [("leader.replication.throttled.replicas", replicas.as_str())];
+        Client::new(&server).create_topic(&user[5..], 1, &configs).await;
+    }
+    let _held = pin_old_topics(&server).await;
+
+    let errors = join_all(users.map(async |user| {
+        let mut client = Client::authenticated_as(&server, user);
+        client.call(&create_partitions(&user[5..], 2), 3).await.results[0].error_code
+    }));
+
+    assert_eq!(errors.await, [0; 4]);
+}
+
+#[tokio::test]
+async fn no_more_requests_wait_once_too_many_old_versions_of_topics_are_held() {
+    let server = small_server();
+    let (memory, mut client) = (&server.limits.memory, Client::new(&server));
+    let held = pin_old_topics(&server).await;
     let hog = memory.open_account("hog".into(), 1).empty_reservation();
     hog.resize(memory.capacity_bytes() - 400_000);
 
