@@ -57,6 +57,9 @@ const MAX_IDLE_HISTORY_BYTES: usize = 8 * 1024;
 /// The maximum number of in-flight requests per connection.
 const MAX_IN_FLIGHT: usize = 32;
 
+/// A request that waits for memory for longer than this is dropped if its client has disconnected.
+const ABANDONED_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// The time after which an idle connection is closed, as in Kafka (`connections.max.idle.ms`).
 const IDLE_TIMEOUT: Duration = Duration::from_mins(10);
 
@@ -141,7 +144,7 @@ pub async fn serve(
             input,
             buffer: BytesMut::new(),
             was_idle: true,
-            was_muted: false,
+            was_delayed: false,
             identity,
             account,
             history: account.empty_reservation(),
@@ -275,8 +278,8 @@ struct RequestReader<'a, R> {
     buffer: BytesMut,
     /// Whether the client has had nothing more to send since the last request began.
     was_idle: bool,
-    /// Whether a quota has delayed a request since the connection was last idle.
-    was_muted: bool,
+    /// Whether a quota or a lack of memory has delayed a request since the connection was last idle.
+    was_delayed: bool,
     identity: &'a Identity,
     account: &'a Arc<Account>,
     /// The memory of the connection's producer history.
@@ -404,14 +407,14 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
         }
         if mem::take(&mut self.was_idle) {
             session.busy_since = Instant::now();
-            self.was_muted = false;
+            self.was_delayed = false;
         }
         // Checked after the first bytes arrive: a response can mute a connection that is idle.
         let mute = &session.producer_history.mute;
         if mute.until().is_some() {
             let _blocked = self.allow_eviction_while_idle();
             Box::pin(mute.wait()).await;
-            self.was_muted = true;
+            self.was_delayed = true;
         }
         let length = usize::try_from(self.buffer.get_i32()).unwrap_or(usize::MAX);
         if length > MAX_FRAME_BYTES {
@@ -429,7 +432,7 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
             let is_produce = self.buffer_at_least(length.min(2), server).await?
                 && self.buffer.starts_with(&produce);
             // The socket is not read meanwhile, so the client may be long gone.
-            let _blocked = self.allow_eviction_while_idle();
+            let (_blocked, started_at) = (self.allow_eviction_while_idle(), Instant::now());
             if is_produce {
                 if let Some(barrier) = self.produce_barrier.take()
                     && barrier.await.is_err()
@@ -439,17 +442,17 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
                 let user = session.client.user_hash();
                 server.limits.backlogs.get(user).wait_for_capacity(length).await;
             }
-            timeout(REQUEST_TIMEOUT, self.reserve_frame(length))
-                .await
-                .map_err(io::Error::from)??
+            let memory = timeout(REQUEST_TIMEOUT, self.reserve_frame(length)).await;
+            self.was_delayed |= started_at.elapsed() > ABANDONED_TIMEOUT;
+            memory.map_err(io::Error::from)??
         };
         Ok(Some((self.read_body(length).await?, memory)))
     }
 
-    /// Returns whether a request was muted until its client had disconnected. The client may since
-    /// have repeated it elsewhere, and moved on. A producer with `acks=0` does not wait, though.
+    /// Returns whether a request was delayed until its client had disconnected. The client may
+    /// since have repeated it elsewhere, and moved on. A producer with `acks=0` does not wait, though.
     fn is_abandoned(&mut self, frame: &[u8], server: &ServerState) -> bool {
-        if !self.was_muted || frame.starts_with(&(ApiKey::Produce as i16).to_be_bytes()) {
+        if !self.was_delayed || frame.starts_with(&(ApiKey::Produce as i16).to_be_bytes()) {
             return false;
         }
         let lookahead = unconstrained(self.buffer_at_least(FIRST_READ_BYTES, server));

@@ -38,7 +38,9 @@ use crate::common::{
 };
 use crate::quotas::alter_request;
 use crate::simulated::Simulation;
-use crate::simulated::requests::{create_partitions, join_group, metadata, set_config};
+use crate::simulated::requests::{
+    create_partitions, delete_topic, join_group, metadata, set_config,
+};
 
 /// The timeout for what must not be blocked. The requests that could block it wait longer.
 const TIMEOUT: Duration = Duration::from_secs(40);
@@ -332,6 +334,24 @@ async fn connection_does_not_wait_for_memory_forever() {
     assert!(memory.has_waiters());
     sleep(Duration::from_secs(20)).await;
     assert!(!memory.has_waiters());
+}
+
+#[test]
+fn request_is_dropped_if_its_client_leaves_while_it_waits_for_memory() {
+    let mut simulation = Simulation::start_balanced(1);
+    let (mut client, server) = (simulation.client(1), simulation.server(1));
+    let memory = Arc::clone(&server.limits.memory);
+    simulation.wait_for(async move {
+        client.create_topic("t", 1, &[]).await;
+        let hog = memory.open_account("hog".into(), 1).empty_reservation();
+        hog.resize(memory.capacity_bytes());
+        client.send(&encode_frame(&delete_topic("t"), 4, 1)).await;
+        wait_until(|| memory.has_waiters()).await;
+        drop(client);
+        sleep(Duration::from_secs(30)).await;
+    });
+    simulation.advance(Duration::from_mins(1));
+    assert!(server.broker.image().topic("t").is_some());
 }
 
 #[tokio::test(flavor = "multi_thread")]
