@@ -30,7 +30,8 @@ const SCAN_COST_BYTES: usize = 4096;
 /// The maximum number of segments that are merged at once. Their files are all open meanwhile.
 const MAX_RUN_SEGMENTS: usize = 32;
 
-/// A pass that starts on a full disk rewrites a segment once one in this many bytes is dead.
+/// A pass that starts on a full disk rewrites a segment once one in this many bytes is dead. It
+/// counts the segment's snapshot as dead, because the next snapshot may need that space.
 const FULL_DISK_DEAD_DIVISOR: u64 = 16;
 
 /// The number of slices to wait before repeating a pass that ran out of disk space.
@@ -48,8 +49,8 @@ pub(crate) struct SegmentRewriter<T> {
     pass: RewritePass<T>,
     /// What the current pass has found out about each segment that it has scanned.
     scanned: Vec<ScannedSegment>,
-    /// The current pass rewrites a segment once one in this many bytes is dead.
-    dead_divisor: u64,
+    /// Whether the disk was full when the current pass started.
+    is_disk_full: bool,
     /// The number of idle slices until the next pass, if the last one ran out of disk space.
     retry_after_slices: Option<u32>,
     /// The errors that passes have stepped over.
@@ -88,7 +89,7 @@ impl<T> Default for SegmentRewriter<T> {
             has_skipped_base: false,
             pass: RewritePass::Idle,
             scanned: Vec::new(),
-            dead_divisor: 2,
+            is_disk_full: false,
             retry_after_slices: None,
             read_errors: Vec::new(),
         }
@@ -213,7 +214,7 @@ impl<T: File> SegmentRewriter<T> {
                         || self.retry_after_slices == Some(0) =>
                 {
                     (self.dead_bytes, self.retry_after_slices) = (0, None);
-                    self.dead_divisor = if is_disk_full { FULL_DISK_DEAD_DIVISOR } else { 2 };
+                    self.is_disk_full = is_disk_full;
                     self.scanned.clear();
                     start_scan()
                 }
@@ -376,9 +377,15 @@ impl<T: File> SegmentRewriter<T> {
                 sum += next.live_bytes;
                 end += 1;
             }
-            let total_bytes = segments[start].payload_section_bytes();
+            let trailer = &segments[start].trailer;
+            let (snapshot_bytes, divisor) = if self.is_disk_full {
+                (trailer.index_pos.saturating_sub(trailer.state_pos), FULL_DISK_DEAD_DIVISOR)
+            } else {
+                (0, 2)
+            };
+            let total_bytes = segments[start].payload_section_bytes() + snapshot_bytes;
             let dead_bytes = total_bytes.saturating_sub(first.live_bytes);
-            let has_garbage = dead_bytes > 0 && dead_bytes * self.dead_divisor >= total_bytes;
+            let has_garbage = dead_bytes > 0 && dead_bytes * divisor >= total_bytes;
             (end > start + 1 || has_garbage || first.has_corrupt_rows).then_some(start..end)
         })
     }

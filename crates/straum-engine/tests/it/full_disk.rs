@@ -231,3 +231,19 @@ fn disk_that_was_filled_by_a_growing_state_can_be_emptied() {
         }
     }
 }
+
+#[test]
+fn full_disk_with_a_large_state_can_be_emptied_after_writes_that_freed_nothing() {
+    for free_kib in (0..120).step_by(12) {
+        println!("{free_kib} KiB");
+        let mut disk = FullDisk::new(4, PAYLOAD_BYTES[1], usize::MAX);
+        disk.files.set_capacity(50 * u64::from(SEGMENT_BYTES) + free_kib * 1_024);
+        (0..80).for_each(|n| disk.write(&state_change(0, &n.to_string()).0));
+        while disk.engine.append("log-0", &[7; PAYLOAD_BYTES[1]]).is_ok() {
+            disk.engine.sync(now(2_000)).unwrap();
+        }
+        (0..2_000).for_each(|_| disk.truncate_all(0));
+        disk.truncate_all(u64::MAX);
+        disk.assert_recovers();
+    }
+}
