@@ -38,7 +38,10 @@ impl ListenerInfo {
     /// Returns whether the listener would accept a remote client at this IP address, with or without
     /// TLS. The console asks for no certificate, and a password must not replace one.
     fn admits_remote_client(&self, local_ip: IpAddr, has_tls: bool) -> bool {
-        let covers = |ip: IpAddr| ip.is_unspecified() || ip == local_ip.to_canonical();
+        let local_ip = local_ip.to_canonical();
+        let covers = |ip: IpAddr| {
+            ip == local_ip || ip.is_unspecified() && (ip.is_ipv6() || local_ip.is_ipv4())
+        };
         self.accepts_remote_clients()
             && self.addresses.iter().any(|address| covers(address.ip().to_canonical()))
             && (has_tls || !self.listener.protocol.has_tls())
@@ -118,6 +121,14 @@ mod tests {
         listeners[0].listener.client_auth = ClientAuth::Required;
         assert!(admit_client(&listeners, connection).is_none());
         assert!(admit_client(&[bound_listener(Plaintext, "127.0.0.1:1")], connection).is_none());
+    }
+
+    #[test]
+    fn listener_on_all_ipv4_addresses_admits_no_ipv6_client() {
+        let local = "[2001:db8::1]:8092".parse().unwrap();
+        let connection = ConnectionInfo { local, ..connection_from("[2001:db8::2]:5", false) };
+        assert!(admit_client(&[bound_listener(Plaintext, "0.0.0.0:1")], connection).is_none());
+        assert!(admit_client(&[bound_listener(Plaintext, "[::]:1")], connection).is_some());
     }
 
     #[test]
