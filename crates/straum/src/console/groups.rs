@@ -402,7 +402,8 @@ pub(super) async fn plan_reset(
     plan: PlanReset,
 ) -> Result {
     let PlanReset { group, topic, partition, to } = plan;
-    let partitions = caller.client.describe_topic(&topic).await?.select_partitions(partition)?;
+    let described = caller.client.describe_topic(&topic).await?;
+    let partitions = described.select_partitions(partition)?;
     let committed = current_offsets(caller, &group).await?;
     let logs = require_all(caller.client.log_ranges(&partitions).await)?;
     let mut targets = Offsets::new();
@@ -420,6 +421,7 @@ pub(super) async fn plan_reset(
     }
     let changes = targets.iter().map(|(partition, target)| {
         json!({
+            "topic_id": described.id,
             "partition": partition.partition,
             "from": committed.get(partition),
             "to": target,

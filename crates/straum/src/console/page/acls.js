@@ -88,9 +88,11 @@ export function accessFields(levels, access = dropdown('access', levels.map(leve
 /** Returns the bindings for the values of `accessFields`. */
 export function accessBindings(principal, { access, topics, groups }) {
   const ownGroups = `${principal.replace(/^User:|\*$/g, '')}*`
+  const mayRead = ['read', 'both'].includes(access)
+  if (mayRead && !groups && ownGroups === '*') throw new Error('Enter the consumer groups.')
   const allow = (resource, text, operation) => ({ principal, host: '*', permission: 'ALLOW', resource, ...parsePattern(text), operation })
   return [
-    ...['read', 'both'].includes(access) ? [allow('TOPIC', topics, 'READ'), allow('GROUP', groups || ownGroups, 'READ')] : [],
+    ...mayRead ? [allow('TOPIC', topics, 'READ'), allow('GROUP', groups || ownGroups, 'READ')] : [],
     ...['write', 'both'].includes(access) ? [allow('TOPIC', topics, 'WRITE')] : [],
   ]
 }
@@ -139,7 +141,9 @@ const openEditDialog = rule => openDialog({
   submit: async values => {
     const operations = checkedOperations(values)
     const removed = rule.operations.filter(operation => !operations.includes(operation))
-    await callApi('create-acls', toBindings({ ...rule, operations }))
+    // Recreating the others would undo a revocation that was made while the dialog was open.
+    const added = operations.filter(operation => !rule.operations.includes(operation))
+    if (added.length) await callApi('create-acls', toBindings({ ...rule, operations: added }))
     if (removed.length) await callApi('delete-acls', toBindings({ ...rule, operations: removed }))
     return 'Saved the ACL.'
   },

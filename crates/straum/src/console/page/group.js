@@ -114,12 +114,16 @@ function openResetDialog({ id, partitions, share }) {
       if (to === 'skip' && !partition) throw new Error('Enter the partition in which to skip a message.')
       if (to === 'time' && !time) throw new Error('The timestamp is incomplete.')
       const positions = { skip: null, earliest: to, latest: to, time: { time: Date.parse(time) }, offset: { offset: Number(offset) } }
-      confirmReset({ id, share }, topic, await callApi('plan-reset', { group: id, topic, partition: optionalNumber(partition), to: positions[to] }))
+      const plan = () => callApi('plan-reset', { group: id, topic, partition: optionalNumber(partition), to: positions[to] })
+      confirmReset({ id, share }, topic, await plan(), plan)
     },
   })
 }
 
-function confirmReset({ id, share }, topic, changes) {
+/** Returns what must be the same at the confirmation of a plan as at its review. */
+const premises = changes => JSON.stringify(changes.map(({ topic_id, from }) => [topic_id, from]))
+
+function confirmReset({ id, share }, topic, changes, plan) {
   const columns = [['Partition', 'number'], [offsetLabel(share), 'number'], ['New offset', 'number'], ['New lag', 'number']]
   const rows = changes.map(({ partition, from, to, lag }) => [String(partition), from == null ? muted('none') : formatNumber(from), formatNumber(to), formatNumber(lag)])
   openDialog({
@@ -128,6 +132,7 @@ function confirmReset({ id, share }, topic, changes) {
     submitLabel: 'Reset offsets',
     isDestructive: true,
     submit: async () => {
+      if (premises(await plan()) !== premises(changes)) throw new Error("The topic or the group's offsets have changed since this review. Cancel, and start again.")
       await callApi('reset-offsets', { group: id, topic, offsets: changes.map(({ partition, to }) => [partition, to]) })
       return `Reset the offsets of ${pluralize(changes.length, 'partition')}.`
     },

@@ -57,9 +57,9 @@ const openQuotaDialog = quota => openDialog({
   submitLabel: 'Save',
   submit: async values => {
     const limits = LIMITS.map(([key]) => [key, optionalNumber(values[key])])
-    const given = limits.filter(([, value]) => value != null)
-    if (!given.length) throw new Error('Set at least one limit.')
-    await callApi('alter-quota', { entity: quota?.entity ?? readEntity(values), changes: quota ? limits : given })
+    if (limits.every(([, value]) => value == null)) throw new Error('Set at least one limit.')
+    const changes = limits.filter(([key, value]) => value != quota?.limits[key])
+    if (changes.length) await callApi('alter-quota', { entity: quota?.entity ?? readEntity(values), changes })
     return 'Saved the quota.'
   },
 })
