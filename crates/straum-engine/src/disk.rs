@@ -586,6 +586,7 @@ impl<F: FileSystem> DiskStorage<F> {
             slice_bytes: slice_bytes * if is_disk_full { FULL_DISK_WORK_FACTOR } else { 1 },
             is_disk_full,
             has_reserve: self.space.has_reserve(),
+            drops_snapshots: self.space.is_deletion_blocked,
         };
         let result = self.rewriter.run_slice(&*self.files, self.sorted.segments(), state, limits);
         let rewritten = match result {

@@ -30,8 +30,7 @@ const SCAN_COST_BYTES: usize = 4096;
 /// The maximum number of segments that are merged at once. Their files are all open meanwhile.
 const MAX_RUN_SEGMENTS: usize = 32;
 
-/// A pass that starts on a full disk rewrites a segment once one in this many bytes is dead. It
-/// counts the segment's snapshot as dead, because the next snapshot may need that space.
+/// A pass that starts on a full disk rewrites a segment once one in this many bytes is dead.
 const FULL_DISK_DEAD_DIVISOR: u64 = 16;
 
 /// The number of slices to wait before repeating a pass that ran out of disk space.
@@ -49,8 +48,8 @@ pub(crate) struct SegmentRewriter<T> {
     pass: RewritePass<T>,
     /// What the current pass has found out about each segment that it has scanned.
     scanned: Vec<ScannedSegment>,
-    /// Whether the disk was full when the current pass started.
-    is_disk_full: bool,
+    /// The current pass rewrites a segment once one in this many bytes is dead.
+    dead_divisor: u64,
     /// The number of idle slices until the next pass, if the last one ran out of disk space.
     retry_after_slices: Option<u32>,
     /// The errors that passes have stepped over.
@@ -89,7 +88,7 @@ impl<T> Default for SegmentRewriter<T> {
             has_skipped_base: false,
             pass: RewritePass::Idle,
             scanned: Vec::new(),
-            is_disk_full: false,
+            dead_divisor: 2,
             retry_after_slices: None,
             read_errors: Vec::new(),
         }
@@ -103,6 +102,8 @@ pub(crate) struct RewriteLimits {
     pub(crate) is_disk_full: bool,
     /// Whether the caller can free disk space if a rewrite runs out of it.
     pub(crate) has_reserve: bool,
+    /// Whether superseded snapshots count as garbage. Dropping one copies its segment's payloads.
+    pub(crate) drops_snapshots: bool,
 }
 
 /// A range of segment indexes, and the segment that replaces them.
@@ -214,7 +215,7 @@ impl<T: File> SegmentRewriter<T> {
                         || self.retry_after_slices == Some(0) =>
                 {
                     (self.dead_bytes, self.retry_after_slices) = (0, None);
-                    self.is_disk_full = is_disk_full;
+                    self.dead_divisor = if is_disk_full { FULL_DISK_DEAD_DIVISOR } else { 2 };
                     self.scanned.clear();
                     start_scan()
                 }
@@ -237,15 +238,13 @@ impl<T: File> SegmentRewriter<T> {
                     self.scan_block(files, segments, state, block, &mut segment);
                     RewritePass::Scan { block: block + 1, segment }
                 }
-                RewritePass::Choose { index } => {
-                    match self.choose_run(index, segments, segment_bytes) {
-                        None => RewritePass::Idle,
-                        Some(run) => match RewriteJob::new(files, run.clone(), segments) {
-                            Ok(rewrite) => RewritePass::Rewrite(Box::new(rewrite)),
-                            Err(error) => self.step_over(run, segments, error),
-                        },
-                    }
-                }
+                RewritePass::Choose { index } => match self.choose_run(index, segments, limits) {
+                    None => RewritePass::Idle,
+                    Some(run) => match RewriteJob::new(files, run.clone(), segments) {
+                        Ok(rewrite) => RewritePass::Rewrite(Box::new(rewrite)),
+                        Err(error) => self.step_over(run, segments, error),
+                    },
+                },
                 RewritePass::Rewrite(rewrite) => {
                     return self.continue_rewrite(rewrite, files, segments, state, limits);
                 }
@@ -361,9 +360,9 @@ impl<T: File> SegmentRewriter<T> {
         &self,
         from: usize,
         segments: &[Arc<SortedSegment>],
-        segment_bytes: u32,
+        limits: RewriteLimits,
     ) -> Option<Range<usize>> {
-        let (half, newest) = (u64::from(segment_bytes) / 2, segments.last()?);
+        let (half, newest) = (u64::from(limits.segment_bytes) / 2, segments.last()?);
         let eligible = |index: usize| {
             let scanned = self.scanned.get(index).filter(|scanned| !scanned.is_unreadable)?;
             (!segments[index].is_base_of(newest)).then_some(scanned)
@@ -377,15 +376,13 @@ impl<T: File> SegmentRewriter<T> {
                 sum += next.live_bytes;
                 end += 1;
             }
-            let trailer = &segments[start].trailer;
-            let (snapshot_bytes, divisor) = if self.is_disk_full {
-                (trailer.index_pos.saturating_sub(trailer.state_pos), FULL_DISK_DEAD_DIVISOR)
-            } else {
-                (0, 2)
-            };
-            let total_bytes = segments[start].payload_section_bytes() + snapshot_bytes;
+            let mut total_bytes = segments[start].payload_section_bytes();
+            if limits.drops_snapshots {
+                let trailer = &segments[start].trailer;
+                total_bytes += trailer.index_pos.saturating_sub(trailer.state_pos);
+            }
             let dead_bytes = total_bytes.saturating_sub(first.live_bytes);
-            let has_garbage = dead_bytes > 0 && dead_bytes * divisor >= total_bytes;
+            let has_garbage = dead_bytes > 0 && dead_bytes * self.dead_divisor >= total_bytes;
             (end > start + 1 || has_garbage || first.has_corrupt_rows).then_some(start..end)
         })
     }

@@ -11,7 +11,8 @@
 //! The *reserve* is a preallocated file that protects the working space of one cycle from other
 //! programs. It is deleted only for a deletion or a rewrite that needs the space, and appends
 //! resume only once it has been restored. Each cycle writes snapshots, so the reserve grows with the
-//! state. If it cannot, only deletions are accepted.
+//! state. If it cannot, only deletions are accepted. If even the reserve does not suffice for one,
+//! segments are rewritten just to drop their snapshots.
 
 use std::io;
 
@@ -111,6 +112,8 @@ pub(super) struct DiskSpace {
     pub(super) has_pinned_garbage: bool,
     /// The [`State::snapshot_bytes`] of the state that was last frozen.
     pub(super) frozen_bytes: u64,
+    /// Whether a deletion has failed to get a segment, even from the reserve, since the last roll.
+    pub(super) is_deletion_blocked: bool,
 }
 
 impl DiskSpace {
@@ -135,6 +138,7 @@ impl DiskSpace {
             rejected: None,
             has_pinned_garbage: active.is_some(),
             frozen_bytes: 0,
+            is_deletion_blocked: false,
         }
     }
 
@@ -233,7 +237,7 @@ impl<F: FileSystem> DiskStorage<F> {
             self.roll_segment(state, size_bytes)
         });
         match &result {
-            Ok(()) => self.space.full_reason = None,
+            Ok(()) => (self.space.full_reason, self.space.is_deletion_blocked) = (None, false),
             // If only an oversized write does not fit, the disk is not full.
             Err(Rejection::NoCapacity(reason)) if size_bytes == regular_bytes => {
                 self.mark_full(reason);
@@ -280,15 +284,19 @@ impl<F: FileSystem> DiskStorage<F> {
             storage.mark_full(NO_HEADROOM);
             storage.roll_segment(state, size_bytes)
         };
-        match roll(self) {
-            Err(Rejection::NoCapacity(_))
-                if class == WriteClass::Deletion && self.space.has_reserve() =>
-            {
-                self.release_reserve()?;
-                roll(self)
-            }
-            result => result,
+        let mut result = roll(self);
+        if result.is_err() && class != WriteClass::Deletion {
+            return result;
         }
+        if matches!(result, Err(Rejection::NoCapacity(_))) && self.space.has_reserve() {
+            self.release_reserve()?;
+            result = roll(self);
+        }
+        if result.is_err() && !self.space.is_deletion_blocked {
+            self.rewriter.request_pass();
+        }
+        self.space.is_deletion_blocked = result.is_err();
+        result
     }
 
     /// Accounts for a command that deletes payloads.

@@ -247,3 +247,21 @@ fn full_disk_with_a_large_state_can_be_emptied_after_writes_that_freed_nothing()
         disk.assert_recovers();
     }
 }
+
+#[test]
+fn reserve_is_kept_from_another_program_until_something_is_deleted() {
+    let mut disk = FullDisk::new(4, PAYLOAD_BYTES[0], usize::MAX);
+    let mut capacity_bytes = 50 * u64::from(SEGMENT_BYTES);
+    disk.files.set_capacity(capacity_bytes);
+    (0..4).for_each(|n| disk.write(&state_change(0, &n.to_string()).0));
+    for n in 0..4_000 {
+        disk.engine.append("log-0", &[7; PAYLOAD_BYTES[0]]).ok();
+        disk.engine.sync(now(2_000)).unwrap();
+        if n >= 2_000 {
+            capacity_bytes -= disk.files.free_bytes().unwrap();
+            disk.files.set_capacity(capacity_bytes);
+        }
+    }
+    disk.truncate_all(u64::MAX);
+    disk.assert_recovers();
+}
