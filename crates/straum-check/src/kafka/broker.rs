@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread;
@@ -32,6 +32,8 @@ pub(crate) struct BrokerProcess {
     program: PathBuf,
     args: Vec<String>,
     address: SocketAddr,
+    /// Keeps other runs of the checker from choosing the port while the broker is down.
+    _port_claim: Option<UdpSocket>,
     log: PathBuf,
     process: Option<ProcessGroup>,
     /// The exit status, if the broker exited unexpectedly.
@@ -52,13 +54,22 @@ impl BrokerProcess {
             .to_str()
             .ok_or_else(|| io::Error::other("data directory path is not valid UTF-8"))?;
         let has_port_placeholder = args.iter().any(|arg| arg.contains("{port}"));
-        let address = if has_port_placeholder { find_free_address()? } else { default_address()? };
+        let claim = has_port_placeholder.then(claim_free_port).transpose()?;
+        let address = claim.as_ref().map_or_else(default_address, UdpSocket::local_addr)?;
         let port = address.port().to_string();
         let args = args
             .iter()
             .map(|arg| arg.replace("{dir}", data_dir).replace("{port}", &port))
             .collect();
-        Ok(Self { program, args, address, log, process: None, exit_status: None })
+        Ok(Self {
+            program,
+            args,
+            address,
+            _port_claim: claim,
+            log,
+            process: None,
+            exit_status: None,
+        })
     }
 
     /// Returns the broker's listen address.
@@ -158,12 +169,13 @@ fn default_address() -> io::Result<SocketAddr> {
     })
 }
 
-fn find_free_address() -> io::Result<SocketAddr> {
+/// Returns a UDP socket whose port is free for TCP.
+fn claim_free_port() -> io::Result<UdpSocket> {
     let mut last_error = io::Error::other("no free port found");
     for _ in 0..100 {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, fastrand::u16(PORTS)));
-        match TcpListener::bind(address) {
-            Ok(_) => return Ok(address),
+        match UdpSocket::bind(address).and_then(|claim| TcpListener::bind(address).map(|_| claim)) {
+            Ok(claim) => return Ok(claim),
             Err(error) => last_error = error,
         }
     }

@@ -61,7 +61,7 @@ fn broker_command(dir: &Path, port: u16) -> Command {
 
 /// Returns a free port that no other test gets. Binding port 0 could give two tests the same port.
 pub(crate) fn free_port() -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(20_000);
+    static NEXT: AtomicU16 = AtomicU16::new(7_000); // Below the ports of the checker's brokers.
     let mut ports = std::iter::repeat_with(|| NEXT.fetch_add(1, Ordering::Relaxed));
     ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).unwrap()
 }
