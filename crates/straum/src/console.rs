@@ -294,7 +294,9 @@ impl ConsoleState {
         }
         let (server, outages) = (Arc::clone(&self.server), Arc::clone(&self.outages));
         let own_id = broker.read_local(Broker::node_id).await?;
-        let caller = Caller::new(UserConnector { server, outages, own_id, identity }, timeout);
+        let user_id = user.as_ref().and_then(|user| image.users().user_id(user));
+        let caller =
+            Caller::new(UserConnector { server, outages, own_id, identity, user_id }, timeout);
         self.bodies.respond(&match endpoint {
             "about" => describe_user(&caller, user.as_deref()),
             _ => self.dispatch(&caller, endpoint, body).await?,

@@ -55,6 +55,8 @@ impl Standing {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Delegation {
     principal: String,
+    /// The id of a signed-in user, whose deletion ends the delegation.
+    user_id: Option<u64>,
     host: String,
     standing: Standing,
     /// The report to respond with. Without one, the response is JSON's `null`.
@@ -94,10 +96,16 @@ pub struct Report {
 
 impl Delegation {
     /// Encodes the delegation to a client. `acls` are the sender's.
-    pub fn encode(client: &Client, acls: &Acls, report: Option<ReportQuery>) -> Vec<u8> {
+    pub fn encode(
+        client: &Client,
+        user_id: Option<u64>,
+        acls: &Acls,
+        report: Option<ReportQuery>,
+    ) -> Vec<u8> {
         let (principal, host) = (client.principal.to_string(), client.host.to_string());
         let standing = Standing::of(client, acls);
-        [PREFIX, to_json(&Self { principal, host, standing, report }).as_bytes()].concat()
+        let delegation = Self { principal, user_id, host, standing, report };
+        [PREFIX, to_json(&delegation).as_bytes()].concat()
     }
 
     /// Returns `None` for any other kind of message.
@@ -120,7 +128,7 @@ impl Delegation {
             return Some(REJECTION.to_owned());
         }
         let report = self.report.map(|query| Report::new(server, &client, &query));
-        session.client = Arc::new(client);
+        (session.client, session.console_user_id) = (Arc::new(client), self.user_id);
         (session.peer, session.sasl, session.must_be_broker) = (None, None, false);
         Some(to_json(&report))
     }
@@ -180,7 +188,8 @@ mod tests {
             ("Nothing", json!({"group": "g"})),
         ] {
             let sent = json!({
-                "principal": "p", "host": "h", "standing": standing, "report": {"chart": chart},
+                "principal": "p", "user_id": 1, "host": "h", "standing": standing,
+                "report": {"chart": chart},
             });
             let message = format!("\0\x02{sent}");
             assert_eq!(json!(Delegation::decode(message.as_bytes())), sent);

@@ -60,6 +60,8 @@ pub struct Session {
     pub peer: Option<PeerSession>,
     /// The SASL state; `None` if the listener does not use SASL.
     pub sasl: Option<Box<SaslSession>>,
+    /// The id of the user who has signed in to a console, if this connection acts for one.
+    pub console_user_id: Option<u64>,
     /// Whether the client must authenticate as a broker, because it omitted a required certificate
     /// or exceeds a connection limit.
     pub must_be_broker: bool,
@@ -81,6 +83,7 @@ impl Session {
             busy_since: Instant::now(),
             peer: None,
             sasl: None,
+            console_user_id: None,
             must_be_broker: false,
             channel_binding: ChannelBinding::default(),
             slot: None,
@@ -127,9 +130,9 @@ impl Session {
     }
 
     /// Returns the user's id if the client authenticated against a stored SCRAM credential, using
-    /// SCRAM or PLAIN.
+    /// SCRAM, PLAIN or a console.
     pub fn scram_user_id(&self) -> Option<u64> {
-        self.sasl.as_ref()?.scram_user_id()
+        self.sasl.as_ref().map_or(self.console_user_id, |sasl| sasl.scram_user_id())
     }
 
     /// Returns whether the next frame is a raw SASL token, without a request header.

@@ -1,7 +1,7 @@
 //! Connects a console user to the brokers: in-process to this one, and by delegation to the others.
 //!
 //! Either way the user is an ordinary client, with the same ACLs and limits. A connection lasts for
-//! one API call, so it cannot outlive the user's session.
+//! one API call.
 
 use std::collections::HashMap;
 use std::io;
@@ -55,6 +55,8 @@ pub(super) struct UserConnector {
     /// This broker's node id.
     pub(super) own_id: i32,
     pub(super) identity: Client,
+    /// The id of a signed-in user, whose requests are rejected once it has been deleted.
+    pub(super) user_id: Option<u64>,
 }
 
 impl UserConnector {
@@ -76,7 +78,8 @@ impl UserConnector {
 
     fn connect_in_process(&self) -> Box<dyn Stream> {
         let ((requests, input), (responses, far)) = (duplex(BUFFER_BYTES), duplex(BUFFER_BYTES));
-        let (server, session) = (Arc::clone(&self.server), Session::new(self.identity.clone()));
+        let (server, client) = (Arc::clone(&self.server), self.identity.clone());
+        let session = Session { console_user_id: self.user_id, ..Session::new(client) };
         // No limit counts this connection, so it must end with its call, even if it is not reading.
         let (mut closed, output) = split(far);
         tokio::spawn(async move {
@@ -145,7 +148,12 @@ impl UserConnector {
         let route = route.await.map_err(io::Error::other)?;
         let (own_id, peer, secret) =
             route.ok_or_else(|| io::Error::other("it has left the cluster"))?;
-        let message = Delegation::encode(&self.identity, self.server.broker.image().acls(), report);
+        let message = Delegation::encode(
+            &self.identity,
+            self.user_id,
+            self.server.broker.image().acls(),
+            report,
+        );
         let mut stream = peer_connections::connect(own_id, &peer, &secret, &message).await?.0;
         let response = peer_connections::read_response(&mut stream).await?;
         Ok((Box::new(stream), response))

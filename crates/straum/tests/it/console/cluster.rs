@@ -22,6 +22,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::sleep;
 
 use super::{BrowserTab, Sampler};
+use crate::authentication::alter_credentials_request;
 use crate::authorization::{ADMIN, ALICE, allow, topic_resource};
 use crate::clustered::{ClusteredBroker, run_scenario};
 use crate::common::{
@@ -145,7 +146,8 @@ async fn delegate_to_alice(broker: &ClusteredBroker) -> (Box<dyn PeerStream>, Pe
     let address = "192.0.2.1:1".parse().unwrap();
     let anonymous = anonymous_client(&ListenerConfig::default(), address, address);
     let alice = clients::Client { principal: str_bytes(ALICE), ..anonymous };
-    let message = Delegation::encode(&alice, broker.server.broker.image().acls(), None);
+    let image = broker.server.broker.image();
+    let message = Delegation::encode(&alice, image.users().user_id("alice"), image.acls(), None);
     let (mut stream, session) =
         peer_connections::connect(7, &peer, &secret, &message).await.unwrap();
     assert_eq!(peer_connections::read_response(&mut stream).await.unwrap(), b"null");
@@ -187,6 +189,12 @@ async fn delegated_connection_has_the_permissions_of_its_user_and_none_of_a_brok
         stream.write_all(&frame).await.unwrap();
         stream.flush().await.unwrap();
         assert!(Client::from_stream(stream).receive().await.is_none());
+
+        admin.call(&alter_credentials_request(&[], &[("alice", 1, 4_096)]), 0).await;
+        let mut alice = Client::from_stream(delegate_to_alice(&broker).await.0);
+        assert!(alice.try_call(&MetadataRequest::default(), 9).await.is_some());
+        admin.call(&alter_credentials_request(&[("alice", 1)], &[]), 0).await;
+        assert!(alice.try_call(&MetadataRequest::default(), 9).await.is_none());
     })
     .await;
 }
