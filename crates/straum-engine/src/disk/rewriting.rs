@@ -17,7 +17,7 @@ use super::sorting::install_segment;
 use crate::command::Command;
 use crate::errors::ReadError;
 use crate::files::{File, FileSystem, ignore_not_found, is_out_of_space};
-use crate::sorted::file::{LogInSegment, SortedSegment};
+use crate::sorted::file::SortedSegment;
 use crate::sorted::format::SortedTrailer;
 use crate::sorted::inference::infer_dead_rows;
 use crate::sorted::merging::{SegmentMerge, log_start_lookup};
@@ -73,7 +73,10 @@ enum RewritePass<T> {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct ScannedSegment {
+    /// An estimate, which assumes that the payloads of a log have equal sizes.
     live_bytes: u64,
+    /// An upper bound, which limits the size of a merged segment.
+    max_live_bytes: u64,
     /// Whether a row block is corrupt. If it has nothing live, a rewrite gets rid of it.
     has_corrupt_rows: bool,
     /// Whether payloads that may be live cannot be read.
@@ -263,13 +266,16 @@ impl<T: File> SegmentRewriter<T> {
         segment: &mut ScannedSegment,
     ) {
         let (index, starts) = (self.scanned.len(), log_start_lookup(state));
-        let live_bytes = |(_, slot, log_in_segment): &(String, u32, LogInSegment)| {
-            let (start, _) = starts(*slot, log_in_segment.summary.id)?;
-            let total_bytes = log_in_segment.size_bytes();
-            Some(total_bytes - log_in_segment.bytes_before(start).min(total_bytes))
-        };
         match segments[index].open_without_wal(files).and_then(|reader| reader.read_rows(block)) {
-            Ok(rows) => segment.live_bytes += rows.iter().filter_map(live_bytes).sum::<u64>(),
+            Ok(rows) => {
+                for (_, slot, log) in rows {
+                    let Some((start, _)) = starts(slot, log.summary.id) else { continue };
+                    if start < log.summary.next_offset {
+                        segment.live_bytes += log.size_bytes() - log.bytes_before(start);
+                        segment.max_live_bytes += log.size_bytes();
+                    }
+                }
+            }
             Err(error) => {
                 segment.is_unreadable = !error.is_corruption()
                     || infer_dead_rows(files, segments, (index, block), &starts).is_none();
@@ -297,7 +303,11 @@ impl<T: File> SegmentRewriter<T> {
             Ok(Some(sorted)) => {
                 install_segment(files, &sorted)?;
                 let live_bytes = sorted.payload_section_bytes();
-                let merged = ScannedSegment { live_bytes, ..ScannedSegment::default() };
+                let merged = ScannedSegment {
+                    live_bytes,
+                    max_live_bytes: live_bytes,
+                    ..ScannedSegment::default()
+                };
                 self.scanned.splice(run.clone(), [merged]);
                 // A run that was cut short continues with the new segment.
                 let index = run.start + usize::from(run.len() < MAX_RUN_SEGMENTS);
@@ -369,11 +379,11 @@ impl<T: File> SegmentRewriter<T> {
         };
         (from..self.scanned.len()).find_map(|start| {
             let first = eligible(start)?;
-            let (mut sum, mut end) = (first.live_bytes, start + 1);
+            let (mut sum, mut end) = (first.max_live_bytes, start + 1);
             while end - start < MAX_RUN_SEGMENTS
-                && let Some(next) = eligible(end).filter(|next| sum + next.live_bytes <= half)
+                && let Some(next) = eligible(end).filter(|next| sum + next.max_live_bytes <= half)
             {
-                sum += next.live_bytes;
+                sum += next.max_live_bytes;
                 end += 1;
             }
             let mut total_bytes = segments[start].payload_section_bytes();

@@ -1,8 +1,8 @@
 //! A full disk can always be emptied, whatever filled it and whatever was written since.
 
 use crate::common::{SimulatedEngine, now, open, options, read_from};
-use straum_engine::files::FileSystem;
 use straum_engine::files::simulated::SimulatedFileSystem;
+use straum_engine::files::{Directory, File, FileSystem};
 use straum_engine::{
     Command, DeliveryRules, OffsetCommitMode, Rejection, ShareAction, ShareCommand, ShareRanges,
     Transition, WriteBatch,
@@ -264,4 +264,26 @@ fn reserve_is_kept_from_another_program_until_something_is_deleted() {
     }
     disk.truncate_all(u64::MAX);
     disk.assert_recovers();
+}
+
+/// The reserve has space to rewrite only a segment of about the regular size.
+#[test]
+fn segments_whose_deleted_payloads_were_small_are_not_merged_into_a_huge_one() {
+    let files = SimulatedFileSystem::new(1);
+    let mut engine = open(&files, options(SEGMENT_BYTES));
+    let logs: Vec<_> = (0..10).map(|n| format!("log-{n}")).collect();
+    for log in &logs {
+        engine.append(log, &[7; 10_000]).unwrap(); // Starts a segment.
+        (0..300).for_each(|_| _ = engine.append(log, &[7]).unwrap());
+        engine.append(log, &[7; 14_000]).unwrap();
+        engine.sync(now(2_000)).unwrap();
+    }
+    for log in &logs {
+        engine.write(&Command::Truncate { log, before: 301 }.into()).unwrap();
+    }
+    (0..2_000).for_each(|_| _ = engine.sync(now(2_000)).unwrap());
+    for name in files.list_files().unwrap().iter().filter(|name| name.ends_with(".sorted")) {
+        let size_bytes = files.open(name).unwrap().size_bytes().unwrap();
+        assert!(size_bytes < u64::from(SEGMENT_BYTES), "{name} has {size_bytes} bytes");
+    }
 }
