@@ -147,6 +147,13 @@ impl ShareGroup {
     ) -> Result<ShareGroupHeartbeatResponse, StaticApiError> {
         let id = &request.member_id;
         let response = ShareGroupHeartbeatResponse::default().with_member_id(Some(id.clone()));
+        // With a subscription that another principal has chosen, a member could be made to consume
+        // a secret topic into the dead-letter topic.
+        let owner = self.members.get(id).map(|member| &member.info().client.principal);
+        if request.member_epoch != JOIN_EPOCH && owner.is_some_and(|it| *it != client.principal) {
+            let reason = "another principal has joined with this member id";
+            return Err((ResponseError::FencedMemberEpoch, reason));
+        }
         if request.member_epoch == LEAVE_EPOCH {
             let has_left = self.retain_members(|member| member.id() != id);
             return has_left.then(|| response.with_member_epoch(LEAVE_EPOCH)).ok_or(UNKNOWN_MEMBER);

@@ -175,15 +175,25 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 pub(crate) struct Client {
     stream: Box<dyn Stream>,
     correlation_id: i32,
+    pub(crate) id: &'static str,
 }
 
 /// Encodes a request as a length-prefixed frame.
 pub(crate) fn encode_frame<Q: Request>(request: &Q, version: i16, correlation_id: i32) -> BytesMut {
+    encode_frame_as("test", request, version, correlation_id)
+}
+
+fn encode_frame_as<Q: Request>(
+    client_id: &'static str,
+    request: &Q,
+    version: i16,
+    correlation_id: i32,
+) -> BytesMut {
     let header = RequestHeader::default()
         .with_request_api_key(Q::KEY)
         .with_request_api_version(version)
         .with_correlation_id(correlation_id)
-        .with_client_id(Some(StrBytes::from_static_str("test")));
+        .with_client_id(Some(StrBytes::from_static_str(client_id)));
     let mut body = BytesMut::new();
     header.encode(&mut body, Q::header_version(version)).unwrap();
     request.encode(&mut body, version).unwrap();
@@ -243,7 +253,7 @@ impl Client {
     }
 
     pub(crate) fn from_stream(stream: impl Stream + 'static) -> Self {
-        Self { stream: Box::new(stream), correlation_id: 0 }
+        Self { stream: Box::new(stream), correlation_id: 0, id: "test" }
     }
 
     pub(crate) async fn send(&mut self, bytes: &[u8]) {
@@ -301,7 +311,8 @@ impl Client {
         version: i16,
     ) -> Option<Q::Response> {
         self.correlation_id += 1;
-        self.send_ignoring_errors(&encode_frame(request, version, self.correlation_id)).await;
+        let frame = encode_frame_as(self.id, request, version, self.correlation_id);
+        self.send_ignoring_errors(&frame).await;
         let mut body = self.receive().await?;
         let header =
             ResponseHeader::decode(&mut body, Q::Response::header_version(version)).unwrap();

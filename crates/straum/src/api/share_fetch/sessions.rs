@@ -49,8 +49,9 @@ const MAX_RELEASES_PER_WRITE: usize = 100;
 const MAX_RELEASING_BYTES: usize = 4 << 20;
 const RELEASE_BYTES: usize = 256;
 
-/// A group id and a member id.
-type SessionKey = (StrBytes, StrBytes);
+/// A group id, a member id and a principal. Member ids are no secret, and one principal must not
+/// choose what another fetches.
+type SessionKey = (StrBytes, StrBytes, StrBytes);
 
 /// The share sessions of a broker.
 #[derive(Debug)]
@@ -164,7 +165,8 @@ impl ShareSessions {
         request: &ShareRequest,
         max_sessions: usize,
     ) -> Result<Arc<ShareSession>, ResponseError> {
-        let key = (request.group.clone(), request.member.clone());
+        let principal = call.context.client.principal.clone();
+        let key = (request.group.clone(), request.member.clone(), principal);
         let session = match request.epoch {
             INITIAL_EPOCH if request.limits.is_none() => {
                 Err(ResponseError::InvalidShareSessionEpoch)

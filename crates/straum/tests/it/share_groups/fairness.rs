@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use kafka_protocol::error::ResponseError::{KafkaStorageError, ShareSessionLimitReached};
+use kafka_protocol::error::ResponseError::{
+    FencedMemberEpoch, KafkaStorageError, ShareSessionLimitReached,
+};
 use kafka_protocol::messages::ShareFetchRequest;
 use kafka_protocol::messages::share_fetch_request::{FetchPartition, FetchTopic};
 use straum::broker::BrokerOptions;
@@ -10,9 +12,10 @@ use straum_engine::{Command, Engine};
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
+use super::membership::heartbeat_request;
 use super::offsets::delete_request;
 use super::queue::{ACCEPT, Consumer, Queue, RELEASE, acquired};
-use crate::authorization::ALICE;
+use crate::authorization::{ADMIN, ALICE};
 use crate::common::{
     Client, NON_IDEMPOTENT, batch, in_memory_server, partition_log_name, produce_request,
     start_server, str_bytes,
@@ -56,13 +59,15 @@ async fn partitions_take_turns_when_every_other_fetch_is_throttled() {
         let request = produce_request("t", vec![(0, records.clone()), (1, records)]);
         queue.admin.call(&request, 9).await;
     }
-    let quota = alter_request(&[("user", Some("alice"))], &[("consumer_byte_rate", Some(1.0))]);
+    let quota =
+        alter_request(&[("client-id", Some("limited"))], &[("consumer_byte_rate", Some(1.0))]);
     queue.admin.call(&quota, 1).await;
     let (mut a, mut counts) = (queue.consumer(0, "a").await, [0, 0]);
     for number in 0..12 {
         let mut request = a.fetch_request(&[]).with_max_records(1).with_max_wait_ms(30_000);
         request.topics[0].partitions.push(FetchPartition::default().with_partition_index(1));
-        let mut limited = Client::authenticated_as(&a.server, ALICE);
+        let mut limited = Client::authenticated_as(&a.server, ADMIN);
+        limited.id = "limited";
         let client = if number % 2 == 0 { &mut a.client } else { &mut limited };
         let response = client.call(&request, 1).await;
         assert_eq!(response.throttle_time_ms > 0, number % 2 == 1 && number > 1);
@@ -106,6 +111,24 @@ async fn one_connection_cannot_take_all_sessions() {
     assert_eq!(codes, [0, ShareSessionLimitReached.code()]);
     // A fetch for no bytes has acquired nothing.
     assert_eq!(queue.consumer(0, "b").await.poll().await, [(0, 0, 1)]);
+}
+
+#[tokio::test]
+async fn principals_share_neither_a_member_nor_its_session() {
+    let mut queue = Queue::create(&[in_memory_server()], 1).await;
+    let mut a = queue.consumer(0, "a").await;
+    assert_eq!(a.poll().await, [(0, 0, 1)]);
+    let mut other = Client::authenticated_as(&queue.servers[0], ALICE);
+
+    let opening = a.fetch_request(&[]).with_max_wait_ms(0).with_share_session_epoch(0);
+    let opened = other.call(&opening, 1).await;
+    let left = other.call(&heartbeat_request("g", "a", -1), 1).await;
+    let epoch = other.call(&heartbeat_request("g", "a", 0), 1).await.member_epoch;
+    let continued = queue.admin.call(&heartbeat_request("g", "a", epoch), 1).await;
+
+    // Had the session been replaced, its record would have been released.
+    assert_eq!(acquired(&opened), []);
+    assert_eq!([left.error_code, continued.error_code], [FencedMemberEpoch.code(); 2]);
 }
 
 #[tokio::test]

@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 
 use super::membership::heartbeat;
 use super::queue::{ACCEPT, OFFSET_RESET, Queue, RELEASE, RENEW, acquired, partition};
-use crate::authorization::{ALICE, allow, delete_acls, topic_resource};
+use crate::authorization::{ADMIN, ALICE, allow, delete_acls, topic_resource};
 use crate::common::{
     Client, NON_IDEMPOTENT, batch, compressed_batch, enforce_acls, group_id, in_memory_server,
     open_broker, produce_request, start_server, str_bytes,
@@ -269,7 +269,7 @@ async fn session_keeps_no_memory_of_another_connection_that_has_continued_it() {
     assert_eq!(owner.client.call(&request.clone().with_topics(vec![]), 1).await.error_code, 0);
     let memory = &queue.servers[0].limits.memory;
     let max_bytes = memory.usage().used_bytes + CONNECTION_BYTES / 2;
-    let mut other = Client::new(&queue.servers[0]);
+    let mut other = Client::authenticated_as(&queue.servers[0], ADMIN);
     assert_eq!(other.call(&request.with_share_session_epoch(1), 1).await.error_code, 0);
     drop(other);
     let released = async {
