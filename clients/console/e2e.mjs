@@ -239,6 +239,7 @@ await test('the stuck group is reset past one message, and then to the end', asy
   await snapshot(page, 'dialog-reset')
   assert.equal((await measure('orders', 'billing'))[0].committed, -1, 'nothing changes before the confirmation')
   await submit('Reset offsets')
+  await see('Reset the offsets of 1 partition.')
   await see('No consumers.')
   assert.deepEqual((await measure('orders', 'billing')).map(it => it.committed), [1, -1, -1, -1, -1, -1])
   await click('Reset offsets')
