@@ -162,6 +162,7 @@ async fn delayed_timeout_abort_does_not_affect_newer_transaction() {
     run_scenario(async {
         for version in [1, 2] {
             let [mut paused, mut other] = start_two_brokers().await;
+            advance_time(&other.server, 1_000).await; // No two brokers have the same time.
             let mut producer = TxnProducer::new(&mut other.client, "a", version).await;
             send_with_retry(&mut producer, &mut other.client, "t", "1").await;
             paused.server.broker.read_barrier().await.unwrap();

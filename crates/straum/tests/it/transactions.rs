@@ -596,8 +596,9 @@ pub(crate) fn abort_timed_out_after(
 ) -> impl Future<Output = Vec<Outcome>> + use<> {
     let proposed = server.broker.propose_with(move |broker| {
         let now = broker.now();
-        let (since, later) =
-            (Now { time_ms: 0, ..now }, Now { time_ms: now.time_ms + elapsed_ms, ..now });
+        // A transaction may have started on a broker whose clock is ahead.
+        let time_ms = now.time_ms.max(broker.engine().time_ms()) + elapsed_ms;
+        let (since, later) = (Now { time_ms: 0, ..now }, Now { time_ms, ..now });
         (build_timeout_aborts(broker.engine(), later, "", |_| Some(since)).0, ())
     });
     async { proposed.await.unwrap().1.unwrap() }
