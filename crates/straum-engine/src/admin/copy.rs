@@ -448,14 +448,14 @@ fn merge_segments(output: &mut Output<'_>, state: &State) -> Result<()> {
     Ok(())
 }
 
-/// Estimates the size of a segment's payloads that `state` retains.
+/// Returns the size of a segment's payloads that `state` retains.
 fn live_bytes(storage: &Storage, sorted: &SortedSegment, state: &State) -> Result<u64> {
     let (reader, starts, mut live_bytes) =
         (sorted.open_without_wal(storage)?, log_start_lookup(state), 0);
     for block in 0..sorted.trailer.block_count() {
         for (_, slot, log) in reader.read_rows(block)? {
             let start = starts(slot, log.summary.id).map_or(Offset::MAX, |(start, _)| start);
-            live_bytes += log.size_bytes().saturating_sub(log.bytes_before(start));
+            live_bytes += reader.live_bytes(&log, start)?;
         }
     }
     Ok(live_bytes)

@@ -73,10 +73,7 @@ enum RewritePass<T> {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct ScannedSegment {
-    /// An estimate, which assumes that the payloads of a log have equal sizes.
     live_bytes: u64,
-    /// An upper bound, which limits the size of a merged segment.
-    max_live_bytes: u64,
     /// Whether a row block is corrupt. If it has nothing live, a rewrite gets rid of it.
     has_corrupt_rows: bool,
     /// Whether payloads that may be live cannot be read.
@@ -238,7 +235,7 @@ impl<T: File> SegmentRewriter<T> {
                     start_scan()
                 }
                 RewritePass::Scan { block, mut segment } => {
-                    self.scan_block(files, segments, state, block, &mut segment);
+                    worked_bytes += self.scan_block(files, segments, state, block, &mut segment);
                     RewritePass::Scan { block: block + 1, segment }
                 }
                 RewritePass::Choose { index } => match self.choose_run(index, segments, limits) {
@@ -256,7 +253,8 @@ impl<T: File> SegmentRewriter<T> {
         Ok(None)
     }
 
-    /// Adds the live payload bytes of a row block to the segment that is being scanned.
+    /// Adds the live payload bytes of a row block to the segment that is being scanned. Returns the
+    /// cost of reading the chunks in which logs start, in bytes of work.
     fn scan_block(
         &mut self,
         files: &impl FileSystem,
@@ -264,16 +262,19 @@ impl<T: File> SegmentRewriter<T> {
         state: &State,
         block: u32,
         segment: &mut ScannedSegment,
-    ) {
+    ) -> usize {
         let (index, starts) = (self.scanned.len(), log_start_lookup(state));
-        match segments[index].open_without_wal(files).and_then(|reader| reader.read_rows(block)) {
-            Ok(rows) => {
+        let (reader, mut cost_bytes) = (segments[index].open_without_wal(files), 0);
+        match reader.and_then(|reader| Ok((reader.read_rows(block)?, reader))) {
+            Ok((rows, reader)) => {
                 for (_, slot, log) in rows {
                     let Some((start, _)) = starts(slot, log.summary.id) else { continue };
-                    if start < log.summary.next_offset {
-                        segment.live_bytes += log.size_bytes() - log.bytes_before(start);
-                        segment.max_live_bytes += log.size_bytes();
+                    if log.first_offset < start && start < log.summary.next_offset {
+                        cost_bytes += SCAN_COST_BYTES;
                     }
+                    // A rewrite would need the same chunk, and report the error.
+                    segment.live_bytes +=
+                        reader.live_bytes(&log, start).unwrap_or(log.size_bytes());
                 }
             }
             Err(error) => {
@@ -284,6 +285,7 @@ impl<T: File> SegmentRewriter<T> {
                 }
             }
         }
+        cost_bytes
     }
 
     fn continue_rewrite(
@@ -303,11 +305,7 @@ impl<T: File> SegmentRewriter<T> {
             Ok(Some(sorted)) => {
                 install_segment(files, &sorted)?;
                 let live_bytes = sorted.payload_section_bytes();
-                let merged = ScannedSegment {
-                    live_bytes,
-                    max_live_bytes: live_bytes,
-                    ..ScannedSegment::default()
-                };
+                let merged = ScannedSegment { live_bytes, ..ScannedSegment::default() };
                 self.scanned.splice(run.clone(), [merged]);
                 // A run that was cut short continues with the new segment.
                 let index = run.start + usize::from(run.len() < MAX_RUN_SEGMENTS);
@@ -379,11 +377,11 @@ impl<T: File> SegmentRewriter<T> {
         };
         (from..self.scanned.len()).find_map(|start| {
             let first = eligible(start)?;
-            let (mut sum, mut end) = (first.max_live_bytes, start + 1);
+            let (mut sum, mut end) = (first.live_bytes, start + 1);
             while end - start < MAX_RUN_SEGMENTS
-                && let Some(next) = eligible(end).filter(|next| sum + next.max_live_bytes <= half)
+                && let Some(next) = eligible(end).filter(|next| sum + next.live_bytes <= half)
             {
-                sum += next.max_live_bytes;
+                sum += next.live_bytes;
                 end += 1;
             }
             let mut total_bytes = segments[start].payload_section_bytes();

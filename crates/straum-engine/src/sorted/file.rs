@@ -443,6 +443,31 @@ impl<T: ReadFile> SegmentReader<T> {
         })
     }
 
+    /// Returns the stored size of a log's payloads from offset `start` on. Reads at most the chunk
+    /// that contains `start`. The result is too high, by at most the payloads that are stored
+    /// inline, if the log also has payloads in the retained WAL segment.
+    pub(crate) fn live_bytes(&self, log: &LogInSegment, start: Offset) -> Result<u64, ReadError> {
+        if start >= log.summary.next_offset {
+            return Ok(0);
+        }
+        if start <= log.first_offset {
+            return Ok(log.size_bytes());
+        }
+        let Some(range) = self.chunk_ranges(log, start, 0)?.pop() else { return Ok(0) };
+        let chunk = read_chunk(&self.read(range.clone())?, &self.sorted.header, log.summary.id);
+        let (dead_frame_bytes, start_bytes) = match chunk {
+            Some(StoredChunk::Inline(chunk)) => {
+                let cursor = chunk.seek(start);
+                (u64::from(cursor.pos), chunk.log_bytes_before(&cursor))
+            }
+            Some(StoredChunk::InWal(payload)) => (0, payload.start_bytes),
+            None => return Err(self.corruption_error(range.start)),
+        };
+        let wal_bytes = log.summary.end_bytes.saturating_sub(start_bytes);
+        Ok(log.byte_range.end.saturating_sub(range.start + dead_frame_bytes)
+            + wal_bytes.min(log.retained_wal_bytes))
+    }
+
     /// Returns the byte ranges of the chunks that [`read_chunks`](Self::read_chunks) reads, at most
     /// [`MAX_CHUNKS_PER_READ`].
     fn chunk_ranges(
