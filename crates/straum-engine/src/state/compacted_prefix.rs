@@ -58,10 +58,11 @@ impl State {
             self.delete_log(&old);
         }
         // Do not resurrect data that was truncated while the prefix was being built.
-        for (log_name, before) in [(prefix, start), (log, end)] {
-            if let Some(log) = self.logs.get_mut(log_name) {
-                log.truncate(before, flushing_epoch);
-            }
+        if let Some(prefix) = self.logs.get_mut(prefix) {
+            prefix.truncate_gap(start, flushing_epoch);
+        }
+        if let Some(log) = self.logs.get_mut(log) {
+            log.truncate(end, flushing_epoch);
         }
         Outcome::Done
     }

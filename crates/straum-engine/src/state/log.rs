@@ -257,6 +257,16 @@ impl Log {
         }
     }
 
+    /// Like [`truncate`](Self::truncate), for offsets that probably hold no data. Those that are
+    /// not in memory do not count as deleted bytes.
+    pub(crate) fn truncate_gap(&mut self, before: Offset, flushing_epoch: Option<u32>) {
+        let (start_bytes, is_estimate) = (self.start_bytes, before < self.first_offset_in_memory());
+        self.truncate(before, flushing_epoch);
+        if is_estimate {
+            self.start_bytes = start_bytes;
+        }
+    }
+
     /// Returns the total size of all payloads, including truncated ones.
     pub(crate) fn end_bytes(&self) -> u64 {
         self.open.log_byte_range().end

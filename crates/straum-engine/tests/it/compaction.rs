@@ -85,6 +85,23 @@ fn search_checks_compacted_prefix_first() {
 }
 
 #[test]
+fn size_of_compacted_prefix_does_not_depend_on_offsets_deleted_earlier() {
+    let files = SimulatedFileSystem::new(1);
+    let mut engine = open(&files, options(4_096));
+    append(&mut engine, "k", 1_000, 0);
+    (0..4).for_each(|_| append(&mut engine, "k", 1, 0));
+    engine.apply(&Command::Truncate { log: "k", before: 1_000 }).unwrap();
+    append(&mut engine, PREFIX_LOG, 1_001, 0);
+    (0..3).for_each(|_| append(&mut engine, PREFIX_LOG, 1, 0));
+    for _ in 0..100 {
+        engine.append("evicts the others from memory", &[0; 200]).unwrap();
+        engine.sync(now(1_000)).unwrap();
+    }
+    assert_eq!(compact(&mut engine, 1_004), Ok(Outcome::Done));
+    assert_eq!(engine.compacted_prefix("k").unwrap().size_bytes, 40);
+}
+
+#[test]
 fn truncation_during_compaction_is_preserved() {
     let mut engine = Engine::in_memory();
     for _ in 0..10 {
