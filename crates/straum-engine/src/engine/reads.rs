@@ -39,6 +39,8 @@ pub struct LogBounds {
     pub next_offset: Offset,
     /// The size of the retained payloads. It is approximate if the log has been truncated.
     pub size_bytes: u64,
+    /// The exact size of all payloads, including truncated ones.
+    pub appended_bytes: u64,
     /// The maximum timestamp of all payloads, including deleted ones, in Unix milliseconds. 0 if
     /// there have been none.
     pub max_time_ms: u64,
@@ -292,6 +294,7 @@ impl<F: FileSystem> Engine<F> {
             last_stable_offset: self.state.logs.last_stable_offset(slot, log),
             next_offset: log.next_offset(),
             size_bytes: log.size_bytes() + prefix.map_or(0, |(_, _, prefix)| prefix.size_bytes()),
+            appended_bytes: log.end_bytes() + prefix.map_or(0, |(_, _, prefix)| prefix.end_bytes()),
             max_time_ms: log.max_time_ms(),
         })
     }

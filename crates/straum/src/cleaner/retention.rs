@@ -71,8 +71,18 @@ struct RetentionCheckResult {
     high_watermark: Offset,
     /// The oldest record within the retention time. No search is needed until it expires.
     oldest: Option<PayloadMatch>,
+    /// The last size check that found nothing to delete. It need not be repeated.
+    passed_size_check: SizeCheck,
     /// The aborted-transaction index is known to have no entry before this offset.
     aborts_trimmed_to: Offset,
+}
+
+/// What the result of a search by size depends on. The size of the retained records is only an
+/// estimate, so it cannot rule out a search.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct SizeCheck {
+    appended_bytes: u64,
+    retention_bytes: u64,
 }
 
 impl RetentionEnforcer {
@@ -142,6 +152,7 @@ struct RetentionCheck {
     result: RetentionCheckResult,
     /// The searches for the first retained record, by time and by size.
     searches: [Option<SearchPlan>; 2],
+    size_check: SizeCheck,
     /// Follows up on earlier truncations and compactions.
     aborted_index_trim: Option<AbortedIndexTrim>,
     start_offset: Offset,
@@ -165,7 +176,10 @@ impl RetentionCheck {
             };
             !previous.oldest.is_some_and(is_young)
         });
-        let by_size = topic.configs.retention_bytes().filter(|max| bounds.size_bytes > *max);
+        let retention_bytes = topic.configs.retention_bytes().unwrap_or(u64::MAX);
+        let size_check = SizeCheck { appended_bytes: bounds.appended_bytes, retention_bytes };
+        let by_size = Some(retention_bytes)
+            .filter(|max| bounds.appended_bytes > *max && size_check != previous.passed_size_check);
         let targets = [by_time.map(SearchTarget::Time), by_size.map(SearchTarget::BytesFromEnd)];
         let has_candidates =
             broker.runs_maintenance() && previous.high_watermark > bounds.start_offset;
@@ -176,6 +190,7 @@ impl RetentionCheck {
             result: RetentionCheckResult { high_watermark: bounds.high_watermark, ..previous },
             searches: targets
                 .map(|target| broker.engine().search(log, target.filter(|_| has_candidates)?)),
+            size_check,
             aborted_index_trim: broker
                 .runs_maintenance()
                 .then(|| broker.engine().trim_aborted_index(log, previous.aborts_trimmed_to))
@@ -196,6 +211,9 @@ impl RetentionCheck {
             self.searches.map(|search| search.map(SearchPlan::execute_with_progress));
         if let Some(Ok(oldest)) = by_time {
             result.oldest = oldest;
+        }
+        if matches!(by_size, Some(Ok(Some(first))) if first.offset <= self.start_offset) {
+            result.passed_size_check = self.size_check;
         }
         let offset = |searched: Result<Option<PayloadMatch>, SearchError>| match searched {
             Ok(Some(first)) => first.offset.min(previous_end),

@@ -8,6 +8,7 @@ use crate::common::{
     Client, NON_IDEMPOTENT, OnDiskBroker, batch, batch_from_body, encode_frame, encode_records,
     fetch_request, in_memory_server, list_offsets_request, produce_request, str_bytes, topic_name,
 };
+use crate::configs::{TOPIC, alter_config};
 use bytes::Bytes;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
@@ -364,6 +365,33 @@ async fn retention_deletes_up_to_corrupt_range_and_then_passes_it() {
     }
     assert!(matches!(start_offsets[..], [20..=43, 60..130]), "{start_offsets:?}");
     assert!(broker.server().broker.health().corrupt_reads() > 0);
+}
+
+/// The reported size assumes that the deleted records were as large as the others.
+#[tokio::test]
+async fn retention_bytes_is_enforced_after_many_small_records_were_deleted() {
+    let mut broker = OnDiskBroker::new();
+    broker.client.create_topic("t", 1, &[("retention.ms", "-1")]).await;
+    for _ in 0..10 {
+        broker.client.produce("t", batch(NON_IDEMPOTENT, &[(1, None, ""); 100])).await;
+    }
+    let large = batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(1_000))]);
+    for _ in 0..200 {
+        broker.client.produce("t", large.clone()).await;
+    }
+    assert_eq!(delete_records(&mut broker.client, "t", 1_000).await, (0, 1_000));
+    let mut retention = RetentionEnforcer::default();
+    for (batch_count, start_offset) in [(201, 1_000), (190, 1_010), (180, 1_020)] {
+        let bytes = (batch_count * large.len()).to_string();
+        assert_eq!(
+            alter_config(&mut broker.client, (TOPIC, "t"), "retention.bytes", Some(&bytes)).await.0,
+            0
+        );
+        for _ in 0..2 {
+            retention.enforce(&broker.server().broker).await.unwrap();
+        }
+        assert_eq!(lookup_offset(&mut broker.client, "t", -2).await.1, start_offset);
+    }
 }
 
 #[tokio::test]
