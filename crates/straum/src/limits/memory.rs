@@ -164,7 +164,8 @@ struct Ledger {
     idle_bytes: usize,
     /// The part of `used_bytes` that was reserved to receive requests.
     received_bytes: usize,
-    /// The part of `used_bytes` that waiting long polls may keep: up to [`SMALL_BYTES`] each.
+    /// The part of `used_bytes` that belongs to sessions, or that waiting long polls may keep: up
+    /// to [`SMALL_BYTES`] each.
     parked_bytes: usize,
     heap_bytes: fn() -> usize,
     max_heap_bytes: usize,
@@ -206,8 +207,9 @@ struct ClientEntry {
 struct ConnectionEntry {
     client: usize,
     idle_bytes: usize,
-    /// The memory of its requests.
+    /// The memory of its requests and sessions.
     bytes: usize,
+    session_bytes: usize,
     /// The [`Blocked`] guards of its reader and its writer.
     blocked: Slab<BlockedEntry>,
     signals: Arc<Signals>,
@@ -415,6 +417,7 @@ impl MemoryBudget {
             client,
             idle_bytes,
             bytes: 0,
+            session_bytes: 0,
             blocked: Slab::new(),
             signals: Arc::clone(&signals),
             is_evicted: false,
@@ -444,7 +447,7 @@ impl Ledger {
 
     /// Returns the memory that is not reserved, but that a connection cannot have because the heap
     /// is near its limit. It is attributed to the requests of the other connections, except for
-    /// long polls, which allocate nothing while they wait.
+    /// sessions and long polls, which allocate nothing while they wait.
     fn unreserved_bytes(&self, connection: usize) -> usize {
         let room_bytes = self.max_heap_bytes.saturating_sub((self.heap_bytes)());
         let others_bytes = self.used_bytes - self.idle_bytes - self.connections[connection].bytes;
@@ -892,8 +895,9 @@ impl Account {
         let mut ledger = self.budget.lock();
         let connection = &mut ledger.connections[self.id];
         let id = connection.blocked.insert(entry);
+        let request_bytes = connection.bytes.saturating_sub(connection.session_bytes);
         let parked_bytes =
-            if on == BlockedOn::LongPoll { connection.bytes.min(SMALL_BYTES) } else { 0 };
+            if on == BlockedOn::LongPoll { request_bytes.min(SMALL_BYTES) } else { 0 };
         ledger.parked_bytes += parked_bytes;
         Blocked { account: self, id, transferred_bytes: 0, parked_bytes }
     }
@@ -1093,6 +1097,51 @@ impl Drop for Reservation {
     }
 }
 
+/// Memory that a client keeps between its requests, such as a fetch session. It is released on
+/// drop. Unlike that of a request, it is never blamed for a full heap, because waiting frees none.
+#[derive(Debug)]
+pub struct SessionMemory(Reservation);
+
+impl SessionMemory {
+    /// Takes over a reservation.
+    pub fn new(reservation: Reservation) -> Self {
+        let memory = Self(reservation);
+        memory.record_resize(0, memory.bytes());
+        memory
+    }
+
+    /// Returns the account that is charged.
+    pub fn account(&self) -> &Arc<Account> {
+        &self.0.account
+    }
+
+    /// Returns the reserved memory, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.0.bytes()
+    }
+
+    /// Like [`Reservation::resize`]. Calls must not overlap.
+    pub fn resize(&self, bytes: usize) {
+        self.record_resize(self.bytes(), bytes);
+        self.0.resize(bytes);
+    }
+
+    fn record_resize(&self, old_bytes: usize, new_bytes: usize) {
+        if old_bytes != new_bytes {
+            let mut ledger = self.account().budget.lock();
+            ledger.parked_bytes = ledger.parked_bytes - old_bytes + new_bytes;
+            let connection = &mut ledger.connections[self.account().id];
+            connection.session_bytes = connection.session_bytes - old_bytes + new_bytes;
+        }
+    }
+}
+
+impl Drop for SessionMemory {
+    fn drop(&mut self) {
+        self.record_resize(self.bytes(), 0);
+    }
+}
+
 /// A guard that takes a waiter out of its queue, or else books the memory that it was granted.
 struct Queued<'a> {
     reservation: &'a Reservation,
@@ -1208,6 +1257,20 @@ mod tests {
             polls.iter().map(|it| it.account.blocked(BlockedOn::LongPoll)).collect();
         HEAP_BYTES.set(500 * MB);
         assert!(connect(&budget, "a").reserve(MB).now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_sessions_are_not_blamed_for_a_full_heap() {
+        let budget = budget_with_heap_limit();
+        let open = |_| SessionMemory::new(connect(&budget, "a").try_reserve_spare(8_000).unwrap());
+        let sessions: Vec<_> = (0..700).map(open).collect();
+        for session in &sessions {
+            session.resize(15_000);
+        }
+        HEAP_BYTES.set(500 * MB);
+        assert!((20..40).contains(&fill(&budget, "b", 100_000).len()));
+        drop(sessions);
+        assert_eq!(budget.lock().parked_bytes, 0);
     }
 
     #[tokio::test(start_paused = true)]

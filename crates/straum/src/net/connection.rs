@@ -30,7 +30,7 @@ use crate::api::server::ServerState;
 use crate::api::session::Session;
 use crate::broker::jobs::RequestScope;
 use crate::limits::memory::{
-    Account, Blocked, BlockedOn, CONNECTION_BYTES, Reservation, TLS_CONNECTION_BYTES,
+    Account, Blocked, BlockedOn, CONNECTION_BYTES, Reservation, SessionMemory, TLS_CONNECTION_BYTES,
 };
 
 /// The maximum request size, in bytes, as in Kafka (`socket.request.max.bytes`).
@@ -147,7 +147,7 @@ pub async fn serve(
             was_delayed: false,
             identity,
             account,
-            history: account.empty_reservation(),
+            history: SessionMemory::new(account.empty_reservation()),
             produce_barrier: None,
         };
         // The last writes need the peers, which would also take a closed connection for a failure.
@@ -283,7 +283,7 @@ struct RequestReader<'a, R> {
     identity: &'a Identity,
     account: &'a Arc<Account>,
     /// The memory of the connection's producer history.
-    history: Reservation,
+    history: SessionMemory,
     /// The completion of the last request that the next `Produce` must not overtake.
     produce_barrier: Option<oneshot::Receiver<()>>,
 }

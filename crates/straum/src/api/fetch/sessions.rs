@@ -20,7 +20,7 @@ use uuid::Uuid;
 use super::{FIRST_VERSION_WITH_TOPIC_IDS, PartitionFetchResult, TopicFetchResult};
 use crate::api::call::RequestContext;
 use crate::groups::copy_str;
-use crate::limits::memory::{MemoryBudget, Reservation};
+use crate::limits::memory::{MemoryBudget, SessionMemory};
 
 /// The session id of a response without a session.
 pub(super) const NO_SESSION: i32 = 0;
@@ -45,7 +45,7 @@ const TOPIC_BYTES: usize = size_of::<CachedTopic>() + 64;
 pub(crate) struct FetchSessionCache {
     capacity_bytes: usize,
     idle: Mutex<IdleSessions>,
-    memory: Reservation,
+    memory: SessionMemory,
 }
 
 #[derive(Debug, Default)]
@@ -114,7 +114,7 @@ impl FetchSessionCache {
         Arc::new(Self {
             capacity_bytes: budget.capacity_bytes() / CAPACITY_DIVISOR,
             idle: Mutex::default(),
-            memory: account.empty_reservation(),
+            memory: SessionMemory::new(account.empty_reservation()),
         })
     }
 

@@ -19,7 +19,7 @@ use crate::api::call::ApiCall;
 use crate::broker::Broker;
 use crate::broker::handle::BrokerHandle;
 use crate::convert::lossless_cast;
-use crate::limits::memory::Reservation;
+use crate::limits::memory::SessionMemory;
 use crate::limits::per_user::PerUser;
 use crate::metrics::{Metrics, ShareEvent};
 use crate::protocol::share::{PartitionId, ShareRequest};
@@ -92,7 +92,7 @@ struct SessionState {
     /// it: if other requests did, they could take the same partitions' turns every time.
     rotation: usize,
     is_closed: bool,
-    memory: Option<(Reservation, OwnedSemaphorePermit)>,
+    memory: Option<(SessionMemory, OwnedSemaphorePermit)>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -148,7 +148,7 @@ impl ShareSessions {
         }
         let Ok(permits) = u32::try_from(bytes) else { return false };
         let permit = Arc::clone(&self.memory).try_acquire_many_owned(permits);
-        state.memory = account.try_reserve_spare(bytes).zip(permit.ok());
+        state.memory = account.try_reserve_spare(bytes).map(SessionMemory::new).zip(permit.ok());
         state.memory.is_some()
     }
 
