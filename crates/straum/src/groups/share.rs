@@ -147,11 +147,11 @@ impl ShareGroup {
     ) -> Result<ShareGroupHeartbeatResponse, StaticApiError> {
         let id = &request.member_id;
         let response = ShareGroupHeartbeatResponse::default().with_member_id(Some(id.clone()));
-        // With a subscription that another principal has chosen, a member could be made to consume
+        // With a subscription that another client has chosen, a member could be made to consume
         // a secret topic into the dead-letter topic.
-        let owner = self.members.get(id).map(|member| &member.info().client.principal);
-        if request.member_epoch != JOIN_EPOCH && owner.is_some_and(|it| *it != client.principal) {
-            let reason = "another principal has joined with this member id";
+        let owner = self.members.get(id).map(|member| member.info().client.identity());
+        if request.member_epoch != JOIN_EPOCH && owner.is_some_and(|it| it != client.identity()) {
+            let reason = "another principal or host has joined with this member id";
             return Err((ResponseError::FencedMemberEpoch, reason));
         }
         if request.member_epoch == LEAVE_EPOCH {

@@ -214,6 +214,14 @@ impl Client {
         Self::with_session(server, |client| Session::new(clients::Client { principal, ..client }))
     }
 
+    /// Connects an authenticated client from another host than all others.
+    pub(crate) fn on_other_host(server: &Arc<ServerState>, principal: &'static str) -> Self {
+        let (principal, host) = (str_bytes(principal), str_bytes("/127.0.0.9"));
+        Self::with_session(server, |client| {
+            Session::new(clients::Client { principal, host, ..client })
+        })
+    }
+
     /// Connects a client as the console does.
     pub(crate) fn of_console(server: &Arc<ServerState>) -> Self {
         let listener = clients::CONSOLE_LISTENER;

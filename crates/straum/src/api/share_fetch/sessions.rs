@@ -49,9 +49,15 @@ const MAX_RELEASES_PER_WRITE: usize = 100;
 const MAX_RELEASING_BYTES: usize = 4 << 20;
 const RELEASE_BYTES: usize = 256;
 
-/// A group id, a member id and a principal. Member ids are no secret, and one principal must not
-/// choose what another fetches.
-type SessionKey = (StrBytes, StrBytes, StrBytes);
+/// Member ids are no secret, and a client must not choose what one with other permissions fetches.
+/// The key therefore includes all that ACLs are matched against.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct SessionKey {
+    group: StrBytes,
+    member: StrBytes,
+    principal: StrBytes,
+    host: StrBytes,
+}
 
 /// The share sessions of a broker.
 #[derive(Debug)]
@@ -165,8 +171,12 @@ impl ShareSessions {
         request: &ShareRequest,
         max_sessions: usize,
     ) -> Result<Arc<ShareSession>, ResponseError> {
-        let principal = call.context.client.principal.clone();
-        let key = (request.group.clone(), request.member.clone(), principal);
+        let key = SessionKey {
+            group: request.group.clone(),
+            member: request.member.clone(),
+            principal: call.context.client.principal.clone(),
+            host: call.context.client.host.clone(),
+        };
         let session = match request.epoch {
             INITIAL_EPOCH if request.limits.is_none() => {
                 Err(ResponseError::InvalidShareSessionEpoch)
@@ -256,7 +266,7 @@ impl ShareSessions {
             let (session, partitions) = (Arc::clone(session), partitions.to_vec());
             let (broker, releasing) =
                 (self.broker.clone(), Arc::clone(self.releasing.get(session.user_hash)));
-            let bytes = partitions.len() * (RELEASE_BYTES + session.key.0.len());
+            let bytes = partitions.len() * (RELEASE_BYTES + session.key.group.len());
             let metrics = self.metrics.clone();
             async move {
                 let _permit =
@@ -339,7 +349,7 @@ impl ShareSession {
     }
 
     fn build_release(&self, broker: &Broker, partitions: &[PartitionId]) -> WriteBatch {
-        let (image, group, mut batch) = (broker.image(), &*self.key.0, WriteBatch::default());
+        let (image, group, mut batch) = (broker.image(), &*self.key.group, WriteBatch::default());
         image.require_group_configs(&mut batch, group);
         let rules = delivery_rules(&image.group_settings(group).share);
         let action = ShareAction::Release { locks: LockSelector::Session(self.id), rules };

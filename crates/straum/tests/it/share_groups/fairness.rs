@@ -1,5 +1,6 @@
 //! No partition, consumer or administrator is crowded out by another.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use kafka_protocol::error::ResponseError::{
@@ -7,6 +8,7 @@ use kafka_protocol::error::ResponseError::{
 };
 use kafka_protocol::messages::ShareFetchRequest;
 use kafka_protocol::messages::share_fetch_request::{FetchPartition, FetchTopic};
+use straum::api::server::ServerState;
 use straum::broker::BrokerOptions;
 use straum_engine::{Command, Engine};
 use tokio::time::{sleep, timeout};
@@ -115,10 +117,21 @@ async fn one_connection_cannot_take_all_sessions() {
 
 #[tokio::test]
 async fn principals_share_neither_a_member_nor_its_session() {
+    assert_shares_neither_member_nor_session(|server| Client::authenticated_as(server, ALICE))
+        .await;
+}
+
+/// ACLs can give the same principal different permissions on different hosts.
+#[tokio::test]
+async fn hosts_share_neither_a_member_nor_its_session() {
+    assert_shares_neither_member_nor_session(|server| Client::on_other_host(server, ADMIN)).await;
+}
+
+async fn assert_shares_neither_member_nor_session(connect: fn(&Arc<ServerState>) -> Client) {
     let mut queue = Queue::create(&[in_memory_server()], 1).await;
     let mut a = queue.consumer(0, "a").await;
     assert_eq!(a.poll().await, [(0, 0, 1)]);
-    let mut other = Client::authenticated_as(&queue.servers[0], ALICE);
+    let mut other = connect(&queue.servers[0]);
 
     let opening = a.fetch_request(&[]).with_max_wait_ms(0).with_share_session_epoch(0);
     let opened = other.call(&opening, 1).await;
