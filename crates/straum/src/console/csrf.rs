@@ -13,8 +13,9 @@ use crate::console::listeners::ListenerInfo;
 /// CORS preflight, which the console never approves.
 const TOKEN_HEADER: &str = "x-straum-token";
 
+/// A value that is not ASCII counts as empty, not as absent.
 fn header_value<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
-    headers.get(name)?.to_str().ok()
+    Some(headers.get(name)?.to_str().unwrap_or_default())
 }
 
 /// Checks that the `Host` header is an IP address, `localhost` or a listener's host name. Without

@@ -224,6 +224,7 @@ async fn cross_site_and_dns_rebinding_requests_are_rejected() {
         ("Host", "rebound.example:8092"),
         ("Origin", "http://evil.example"),
         ("Origin", "null"),
+        ("Origin", "http://é.example"),
         ("Sec-Fetch-Site", "cross-site"),
         ("Sec-Fetch-Site", "same-site"),
     ] {
