@@ -115,6 +115,10 @@ impl<'a> AdminOperation<'a> {
     ) -> Result<(T, Vec<Outcome>), ApiError> {
         let broker = &self.call.server.broker;
         loop {
+            // A deleted user's ACLs remain, so with a newer image it could recreate itself.
+            image = self.call.check_user_exists(image).map_err(|CloseConnection(reason)| {
+                (ResponseError::ClusterAuthorizationFailed, reason)
+            })?;
             let (mut batch, value) = plan(&image)?;
             let (bytes, account) = (batch.size_bytes(), self.call.scope.memory.account());
             let is_covered = turn.is_some() || bytes <= TYPICAL_WRITE_BYTES;

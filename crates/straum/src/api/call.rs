@@ -271,8 +271,7 @@ pub type ResponseAfterWrite<A> = BoxFuture<'static, Result<A, ResponseError>>;
 impl ApiCall {
     /// Returns the metadata image to authorize this request against.
     ///
-    /// This is the only check that stops a stale broker from serving requests and a deleted user
-    /// from making them.
+    /// This is the only check that stops a stale broker from serving requests.
     ///
     /// # Errors
     /// Returns [`CloseConnection`] if a read barrier fails or the user was deleted.
@@ -308,7 +307,8 @@ impl ApiCall {
         Box::pin(self.read_barrier()).await
     }
 
-    fn check_user_exists(
+    /// Returns `image`, unless it no longer has the user who sent this request.
+    pub(super) fn check_user_exists(
         &self,
         image: Arc<MetadataImage>,
     ) -> Result<Arc<MetadataImage>, CloseConnection> {

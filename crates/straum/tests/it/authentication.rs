@@ -473,6 +473,31 @@ async fn queued_requests_of_deleted_user_are_dropped() {
     assert_eq!(topics.await.unwrap(), 0);
 }
 
+/// Large changes wait for their turn, and are then planned from a newer image.
+#[tokio::test]
+async fn deleted_user_cannot_recreate_itself_with_a_waiting_request() {
+    let server = server_with_super_user("User:alice", true);
+    assert!(create_alice(&server).await);
+    let mut change = alter_credentials_request(&[], &[("alice", 1, 4_096)]);
+    change.upsertions[0].salt = vec![7; 20_000].into();
+    let mut requests = JoinSet::new();
+    for _ in 0..20 {
+        let (mut client, change) = (Client::of_console_user(&server, "alice"), change.clone());
+        requests.spawn(async move { client.try_call(&change, 0).await });
+    }
+    let first = requests.join_next().await.unwrap().unwrap().unwrap();
+    assert_eq!(first.results[0].error_code, 0);
+
+    let mut deletion = WriteBatch::default();
+    for mechanism in ScramMechanism::ALL {
+        deletion.push(&delete_register(&credentials::register_name(mechanism, "alice")));
+    }
+    server.broker.propose(deletion).await.unwrap();
+    requests.join_all().await;
+
+    assert_eq!(server.broker.read_barrier().await.unwrap().users().user_id("alice"), None);
+}
+
 /// The connection's task sees both changes at once, as on a broker that lags.
 #[tokio::test]
 async fn recreating_a_user_closes_its_connections_but_changing_its_password_does_not() {

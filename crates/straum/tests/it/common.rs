@@ -228,6 +228,16 @@ impl Client {
         Self::with_session(server, |client| Session::new(clients::Client { listener, ..client }))
     }
 
+    /// Connects a client as the console does for a user who has signed in.
+    pub(crate) fn of_console_user(server: &Arc<ServerState>, user: &str) -> Self {
+        let (principal, console_user_id) =
+            (str_bytes(&format!("User:{user}")), server.broker.image().users().user_id(user));
+        Self::with_session(server, |client| Session {
+            console_user_id,
+            ..Session::new(clients::Client { principal, ..client })
+        })
+    }
+
     /// Connects a client that must authenticate first.
     pub(crate) fn unauthenticated(server: &Arc<ServerState>) -> Self {
         Self::with_session(server, Session::unauthenticated)
