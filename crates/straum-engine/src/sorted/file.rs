@@ -444,8 +444,7 @@ impl<T: ReadFile> SegmentReader<T> {
     }
 
     /// Returns the stored size of a log's payloads from offset `start` on. Reads at most the chunk
-    /// that contains `start`. The result is too high, by at most the payloads that are stored
-    /// inline, if the log also has payloads in the retained WAL segment.
+    /// that contains `start`.
     pub(crate) fn live_bytes(&self, log: &LogInSegment, start: Offset) -> Result<u64, ReadError> {
         if start >= log.summary.next_offset {
             return Ok(0);
@@ -463,9 +462,10 @@ impl<T: ReadFile> SegmentReader<T> {
             Some(StoredChunk::InWal(payload)) => (0, payload.start_bytes),
             None => return Err(self.corruption_error(range.start)),
         };
-        let wal_bytes = log.summary.end_bytes.saturating_sub(start_bytes);
-        Ok(log.byte_range.end.saturating_sub(range.start + dead_frame_bytes)
-            + wal_bytes.min(log.retained_wal_bytes))
+        let inline_bytes = log.byte_range.end.saturating_sub(range.start + dead_frame_bytes);
+        // This is too low by the framing of the inline payloads.
+        let wal_bytes = log.summary.end_bytes.saturating_sub(start_bytes + inline_bytes);
+        Ok(inline_bytes + wal_bytes.min(log.retained_wal_bytes))
     }
 
     /// Returns the byte ranges of the chunks that [`read_chunks`](Self::read_chunks) reads, at most

@@ -4,7 +4,7 @@
 use crate::common::{self, SimulatedEngine, open, options, read_from};
 use straum_engine::files::simulated::SimulatedFileSystem;
 use straum_engine::files::{Directory, File, FileSystem};
-use straum_engine::{Command, LocatedPart, Offset, OffsetCommitMode, ReadBudget};
+use straum_engine::{Append, Command, LocatedPart, Offset, OffsetCommitMode, ReadBudget};
 
 fn disk_usage_bytes(files: &SimulatedFileSystem) -> u64 {
     let names = files.list_files().unwrap();
@@ -23,6 +23,34 @@ fn truncate_and_rewrite(engine: &mut SimulatedEngine, log: &str, before: Offset)
     engine.apply(&Command::Truncate { log, before }).unwrap();
     for _ in 0..3_000 {
         engine.sync(common::now(1_000)).unwrap();
+    }
+}
+
+#[test]
+fn truncating_a_few_large_payloads_before_many_small_ones_reclaims_disk_space() {
+    // Payloads of 1,000 bytes stay in the WAL. The others share a chunk with the small ones.
+    for (count, payload_bytes) in [(4, 1_000), (40, 100)] {
+        let files = SimulatedFileSystem::new(1);
+        let mut engine = open(&files, options(64 * 1024));
+        let logs: Vec<_> = (0..200).map(|n| format!("{n}")).collect();
+        for log in &logs {
+            (0..count).for_each(|_| _ = engine.append(log, &vec![7; payload_bytes]).unwrap());
+            let small = Append { count: 1_000, ..Append::new(log, &[7; 100]) };
+            (0..17).for_each(|_| _ = engine.apply(&Command::Append(small)).unwrap());
+            (0..5).for_each(|_| _ = engine.sync(common::now(1_000)).unwrap());
+        }
+        let before_bytes = disk_usage_bytes(&files);
+        for log in &logs {
+            engine.apply(&Command::Truncate { log, before: count }).unwrap();
+        }
+        engine.sync(common::now(1_000)).unwrap();
+        drop(engine);
+
+        let mut engine = open(&files, options(64 * 1024)); // Starts a pass.
+        (0..3_000).for_each(|_| _ = engine.sync(common::now(1_000)).unwrap());
+
+        let after_bytes = disk_usage_bytes(&files);
+        assert!(after_bytes < before_bytes * 2 / 3, "{after_bytes} of {before_bytes}");
     }
 }
 

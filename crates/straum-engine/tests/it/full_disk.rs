@@ -4,8 +4,8 @@ use crate::common::{SimulatedEngine, now, open, options, read_from};
 use straum_engine::files::simulated::SimulatedFileSystem;
 use straum_engine::files::{Directory, File, FileSystem};
 use straum_engine::{
-    Append, Command, DeliveryRules, OffsetCommitMode, Rejection, ShareAction, ShareCommand,
-    ShareRanges, Transition, WriteBatch,
+    Command, DeliveryRules, OffsetCommitMode, Rejection, ShareAction, ShareCommand, ShareRanges,
+    Transition, WriteBatch,
 };
 
 const SEGMENT_BYTES: u32 = 32 * 1024;
@@ -285,27 +285,5 @@ fn segments_whose_deleted_payloads_were_small_are_not_merged_into_a_huge_one() {
     for name in files.list_files().unwrap().iter().filter(|name| name.ends_with(".sorted")) {
         let size_bytes = files.open(name).unwrap().size_bytes().unwrap();
         assert!(size_bytes < u64::from(SEGMENT_BYTES), "{name} has {size_bytes} bytes");
-    }
-}
-
-#[test]
-fn truncating_a_few_large_payloads_before_many_small_ones_empties_disk() {
-    // Some are large enough to stay in the WAL, and others share a chunk with the small ones.
-    for (count, payload_bytes) in [(2, 12_000), (100, 200)] {
-        let files = SimulatedFileSystem::new(1);
-        files.set_capacity(20 * u64::from(SEGMENT_BYTES));
-        let mut engine = open(&files, options(SEGMENT_BYTES));
-        let mut logs = Vec::new();
-        while engine.disk_full_reason().is_none() {
-            let log = format!("log-{}", logs.len());
-            (0..count).for_each(|_| _ = engine.append(&log, &vec![7; payload_bytes]));
-            let many_offsets = Append { count: 100_000, ..Append::new(&log, &[7]) };
-            _ = engine.write(&Command::Append(many_offsets).into());
-            engine.sync(now(2_000)).unwrap();
-            logs.push(log);
-        }
-        let mut disk = FullDisk { files, engine, logs };
-        disk.truncate_all(count);
-        disk.assert_recovers();
     }
 }
