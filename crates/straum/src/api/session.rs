@@ -154,10 +154,13 @@ impl Session {
         if sasl.is_in_progress() {
             return key == ApiKey::SaslAuthenticate as i16;
         }
+        if sasl.has_expired() {
+            // Any other request would keep the connection and its share sessions open (KIP-368).
+            return key == ApiKey::SaslHandshake as i16 && !sasl.has_failed();
+        }
         let pre_auth_apis =
             [ApiKey::ApiVersions as i16, ApiKey::SaslHandshake as i16, PEER_API_KEY];
-        sasl.is_authenticated() && !sasl.has_expired()
-            || pre_auth_apis.contains(&key) && !sasl.has_failed()
+        sasl.is_authenticated() || pre_auth_apis.contains(&key) && !sasl.has_failed()
     }
 
     /// Returns when the SASL session expires, if ever.

@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use kafka_protocol::error::ResponseError::{SaslAuthenticationFailed, UnsupportedSaslMechanism};
 use kafka_protocol::messages::create_topics_request::CreatableTopic;
-use kafka_protocol::messages::{CreateTopicsRequest, FetchRequest};
+use kafka_protocol::messages::{ApiVersionsRequest, CreateTopicsRequest, FetchRequest};
 use ring::hmac;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
@@ -164,6 +164,18 @@ async fn expired_token_requires_reauthentication() {
         }
         assert_eq!(can_send_requests(&mut client).await, reauthenticates);
     }
+}
+
+#[tokio::test]
+async fn api_versions_does_not_keep_an_expired_session_open() {
+    let issuer = TokenIssuer::new();
+    let mut client = Client::unauthenticated(&issuer.start_trusting_server());
+    let alice = issuer.issue_token(&claims("alice"));
+    assert_eq!(authenticate_with_token(&mut client, &alice).await.0, 0);
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(301)).await;
+    tokio::time::resume();
+    assert!(client.try_call(&ApiVersionsRequest::default(), 0).await.is_none());
 }
 
 #[tokio::test]
