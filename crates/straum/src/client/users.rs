@@ -82,7 +82,8 @@ impl Client {
         Ok(())
     }
 
-    /// Deletes all credentials of a user. ACLs and quotas that name the user remain.
+    /// Deletes all credentials of a user. ACLs and quotas that name the user remain. Fails if the
+    /// user has got a new credential meanwhile: each is deleted by a request of its own.
     pub async fn delete_user(&self, user: &User) -> Result<()> {
         for mechanism in &user.mechanisms {
             let deletion = ScramCredentialDeletion::default()
@@ -91,6 +92,13 @@ impl Client {
             let request =
                 AlterUserScramCredentialsRequest::default().with_deletions(vec![deletion]);
             self.alter_credential(&user.name, &request).await?;
+        }
+        // This also fails for a client that has deleted its own user.
+        if self.describe_user(&user.name).await.is_ok() {
+            return Err(ClientError::Invalid(format!(
+                "user {} still exists, because its password was set during the deletion. Revoke its Alter permission on the cluster, and delete it again",
+                user.name
+            )));
         }
         Ok(())
     }
