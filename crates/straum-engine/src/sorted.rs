@@ -49,6 +49,8 @@ pub(crate) struct SortedSegments<F: Directory> {
     segments: Vec<Arc<SortedSegment>>,
     /// An upper bound on the size of a payload in any of the segments.
     max_payload_bytes: u32,
+    /// The maximum [`SortedSegment::payload_section_bytes`].
+    max_section_bytes: u64,
 }
 
 impl<F: Directory> Clone for SortedSegments<F> {
@@ -61,6 +63,7 @@ impl<F: Directory> Clone for SortedSegments<F> {
             was_read: Arc::clone(&self.was_read),
             segments: self.segments.clone(),
             max_payload_bytes: self.max_payload_bytes,
+            max_section_bytes: self.max_section_bytes,
         }
     }
 }
@@ -74,11 +77,17 @@ impl<F: Directory> SortedSegments<F> {
             was_read: Arc::default(),
             segments: Vec::new(),
             max_payload_bytes: 0,
+            max_section_bytes: 0,
         }
     }
 
     pub(crate) fn segments(&self) -> &[Arc<SortedSegment>] {
         &self.segments
+    }
+
+    /// Returns the most payload bytes that a rewrite of one segment may have to copy.
+    pub(crate) fn max_section_bytes(&self) -> u64 {
+        self.max_section_bytes
     }
 
     /// Returns whether any payloads were read since the last call.
@@ -92,6 +101,7 @@ impl<F: Directory> SortedSegments<F> {
             "sorted segments must be contiguous"
         );
         self.max_payload_bytes = self.max_payload_bytes.max(sorted.trailer.max_payload_bytes);
+        self.max_section_bytes = self.max_section_bytes.max(sorted.payload_section_bytes());
         self.segments.push(Arc::new(sorted));
     }
 
@@ -122,6 +132,8 @@ impl<F: Directory> SortedSegments<F> {
             self.segments.is_sorted_by(|a, b| a.trailer.end_position == b.header.first_position),
             "sorted segments must be contiguous"
         );
+        let sections = self.segments.iter().map(|sorted| sorted.payload_section_bytes());
+        self.max_section_bytes = sections.max().unwrap_or(0);
         let sizes = self.segments.iter().map(|sorted| sorted.trailer.max_payload_bytes);
         self.max_payload_bytes = sizes.max().unwrap_or(0);
         replaced

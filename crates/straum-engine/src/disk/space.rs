@@ -387,7 +387,10 @@ impl<F: FileSystem> DiskStorage<F> {
     /// snapshots for a small segment and a rewrite.
     fn target_reserve_bytes(&self, state: &State) -> u64 {
         let segment_bytes = u64::from(self.next_segment_bytes(state));
-        let mut target_bytes = 2 * segment_bytes + RESERVED_SNAPSHOTS * self.snapshot_bytes(state);
+        // A copy, or a run with other options, may have left larger segments.
+        let rewrite_bytes = segment_bytes.max(self.sorted.max_section_bytes());
+        let mut target_bytes =
+            segment_bytes + rewrite_bytes + RESERVED_SNAPSHOTS * self.snapshot_bytes(state);
         if self.is_active_segment_small() {
             // A disk that held only one regular segment must be able to return to one.
             target_bytes -= segment_bytes / 8;

@@ -287,3 +287,27 @@ fn segments_whose_deleted_payloads_were_small_are_not_merged_into_a_huge_one() {
         assert!(size_bytes < u64::from(SEGMENT_BYTES), "{name} has {size_bytes} bytes");
     }
 }
+
+#[test]
+fn reserve_covers_the_larger_segments_of_an_earlier_run() {
+    let files = SimulatedFileSystem::new(1);
+    files.set_capacity(100 * u64::from(SEGMENT_BYTES));
+    let mut engine = open(&files, options(8 * SEGMENT_BYTES));
+    let logs: Vec<_> = (0..4).map(|n| format!("log-{n}")).collect();
+    for log in logs.iter().cycle().take(1_000) {
+        engine.append(log, &[7; 1_000]).unwrap();
+        engine.sync(now(2_000)).unwrap();
+    }
+    drop(engine);
+    let mut engine = open(&files, options(SEGMENT_BYTES));
+    // A full disk gives up the part of the reserve that it does not need, and then fills again.
+    for _ in 0..5_000 {
+        _ = engine.append("other", &[7; 1_000]);
+        engine.sync(now(2_000)).unwrap();
+    }
+    assert!(engine.disk_full_reason().is_some());
+
+    let mut disk = FullDisk { files, engine, logs };
+    disk.write(&Command::DeleteLog { log: "log-0" }.into());
+    disk.assert_recovers();
+}
