@@ -164,8 +164,8 @@ struct Ledger {
     idle_bytes: usize,
     /// The part of `used_bytes` that was reserved to receive requests.
     received_bytes: usize,
-    /// The part of `used_bytes` that belongs to sessions, or that waiting long polls may keep: up
-    /// to [`SMALL_BYTES`] each.
+    /// The part of `used_bytes` that belongs to sessions, or that requests may keep while they
+    /// wait for records or a rebalance: up to [`SMALL_BYTES`] each.
     parked_bytes: usize,
     heap_bytes: fn() -> usize,
     max_heap_bytes: usize,
@@ -447,7 +447,7 @@ impl Ledger {
 
     /// Returns the memory that is not reserved, but that a connection cannot have because the heap
     /// is near its limit. It is attributed to the requests of the other connections, except for
-    /// sessions and long polls, which allocate nothing while they wait.
+    /// [parked](Self::parked_bytes) ones, which allocate nothing while they wait.
     fn unreserved_bytes(&self, connection: usize) -> usize {
         let room_bytes = self.max_heap_bytes.saturating_sub((self.heap_bytes)());
         let others_bytes = self.used_bytes - self.idle_bytes - self.connections[connection].bytes;
@@ -896,8 +896,11 @@ impl Account {
         let connection = &mut ledger.connections[self.id];
         let id = connection.blocked.insert(entry);
         let request_bytes = connection.bytes.saturating_sub(connection.session_bytes);
-        let parked_bytes =
-            if on == BlockedOn::LongPoll { request_bytes.min(SMALL_BYTES) } else { 0 };
+        let parked_bytes = if matches!(on, BlockedOn::LongPoll | BlockedOn::Client) {
+            request_bytes.min(SMALL_BYTES)
+        } else {
+            0
+        };
         ledger.parked_bytes += parked_bytes;
         Blocked { account: self, id, transferred_bytes: 0, parked_bytes }
     }
@@ -1253,10 +1256,11 @@ mod tests {
         let budget = budget_with_heap_limit();
         let poll = |_| connect(&budget, "a").reserve(8_000).now_or_never().unwrap().unwrap();
         let polls: Vec<_> = (0..700).map(poll).collect();
-        let _waiting: Vec<_> =
-            polls.iter().map(|it| it.account.blocked(BlockedOn::LongPoll)).collect();
         HEAP_BYTES.set(500 * MB);
-        assert!(connect(&budget, "a").reserve(MB).now_or_never().is_some());
+        for on in [BlockedOn::LongPoll, BlockedOn::Client] {
+            let _waiting: Vec<_> = polls.iter().map(|it| it.account.blocked(on)).collect();
+            assert!(connect(&budget, "a").reserve(MB).now_or_never().is_some(), "{on:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]
