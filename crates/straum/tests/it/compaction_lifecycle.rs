@@ -29,8 +29,8 @@ async fn append(server: &ServerState, payload: Append<'_>) {
     server.broker.propose(Command::Append(payload).into()).await.unwrap();
 }
 
-/// A broker in the middle of a throttled pass over twenty records with ten keys. The throttle is
-/// low enough for a test to change the topic before the pass ends.
+/// A broker in the middle of a throttled pass over twenty records with ten keys. The throttle
+/// holds the pass after its first read, until the test calls `finish`.
 struct ThrottledPass {
     broker: OnDiskBroker,
     pass: tokio::task::JoinHandle<()>,
@@ -50,7 +50,7 @@ impl ThrottledPass {
             )
             .await;
         }
-        alter_config(&mut broker.client, (BROKER, ""), THROTTLE_CONFIG, Some("9000")).await;
+        alter_config(&mut broker.client, (BROKER, ""), THROTTLE_CONFIG, Some("1")).await;
         let server = Arc::clone(broker.server());
         let mut compactor = new_compactor(&server);
         let pass = tokio::spawn(async move { compactor.compact_due_partitions().await.unwrap() });
@@ -60,8 +60,10 @@ impl ThrottledPass {
         Self { broker, pass }
     }
 
-    /// Waits for the pass to finish and checks that it left no orphaned prefix.
-    async fn finish(self) -> OnDiskBroker {
+    /// Lets the pass finish, and checks that it left no orphaned prefix.
+    async fn finish(mut self) -> OnDiskBroker {
+        assert!(!self.pass.is_finished());
+        alter_config(&mut self.broker.client, (BROKER, ""), THROTTLE_CONFIG, None).await;
         self.pass.await.unwrap();
         let (total, installed) = count_prefixes(self.broker.server()).await;
         assert_eq!(total, installed, "an orphaned compacted prefix remains");
