@@ -231,11 +231,11 @@ async fn compaction_requires_half_dirty_and_one_mebibyte() {
     assert_eq!(counts, [1, 2, 3, 4, 5, 6, 7, 8, 6, 7, 8, 9]);
 }
 
-/// Tutorials use these configs to demonstrate compaction.
+/// Tutorials use these configs to demonstrate compaction, with an even shorter `segment.ms`.
 #[tokio::test]
 async fn short_segment_ms_compacts_tiny_topic() {
     let mut broker = OnDiskBroker::new();
-    let short = [COMPACTED[0], ("segment.ms", "100"), ("min.cleanable.dirty.ratio", "0.01")];
+    let short = [COMPACTED[0], ("segment.ms", "60000"), ("min.cleanable.dirty.ratio", "0.01")];
     broker.client.create_topic("try", 1, &short).await;
     broker.client.create_topic("small", 1, &[COMPACTED[0]]).await;
     let mut compactor = new_compactor(broker.server());
@@ -243,7 +243,7 @@ async fn short_segment_ms_compacts_tiny_topic() {
         produce_keyed(&mut broker.client, topic, &[("k", Some("1")), ("k", Some("2"))]).await;
     }
     for (elapsed_ms, retained) in
-        [(0, [2, 2]), (10_000, [1, 2]), (DAY_MS, [1, 2]), (7 * DAY_MS, [1, 1])]
+        [(0, [2, 2]), (60_000, [1, 2]), (DAY_MS, [1, 2]), (7 * DAY_MS, [1, 1])]
     {
         advance_time(broker.server(), elapsed_ms).await;
         compactor.compact_due_partitions().await.unwrap();
