@@ -365,10 +365,13 @@ async fn unknown_member_does_not_change_group_protocol() {
 async fn static_member_with_zero_rebalance_timeout_does_not_block_broker() {
     let server = in_memory_server();
     let (mut dynamic_client, mut static_client) = (Client::new(&server), Client::new(&server));
-    let (dynamic, first) = tokio::join!(
-        join_group(&mut dynamic_client, "", None),
-        join_group(&mut static_client, "", Some("i"))
-    );
+    let alone = join_group(&mut static_client, "", Some("i")).await;
+    sync_group(&mut static_client, &alone, b"").await;
+    let rejoin = async {
+        while heartbeat(&mut static_client, &alone, Some("i")).await == 0 {}
+        join_group(&mut static_client, &alone.member_id, Some("i")).await
+    };
+    let (dynamic, first) = tokio::join!(join_group(&mut dynamic_client, "", None), rejoin);
     // The leader assigns no partitions.
     tokio::join!(
         sync_group(&mut dynamic_client, &dynamic, b""),
