@@ -29,6 +29,7 @@ use crate::common::{
     produce_request, str_bytes, topic_name,
 };
 use crate::compaction::{COMPACTED, advance_and_compact};
+use crate::memory_budget::wait_until;
 use crate::process::SmallDisk;
 
 const TRANSACTIONAL: i16 = 0x10;
@@ -493,6 +494,7 @@ async fn requests_that_have_waited_since_an_earlier_transaction_do_not_join_the_
     hog.resize(server.limits.memory.capacity_bytes() - 500_000);
     let record = format!("late:{}", "x".repeat(500_000));
     old.send(&encode_frame(&producer.produce_request("t", &record), 10, 1)).await;
+    wait_until(|| server.limits.memory.has_waiters()).await; // Its backlog counts from here.
     let mut coordinator = Client::new(&server);
     let other = produce_request("other", vec![(0, batch(NON_IDEMPOTENT, &[(1, None, &record)]))]);
     coordinator.send(&encode_frame(&other, 10, 1)).await;
