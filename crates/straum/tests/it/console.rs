@@ -25,7 +25,7 @@ use straum_engine::{Now, system};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::authentication::{alter_credentials_request, create_alice};
 use crate::authorization::{ADMIN, ALICE, allow, topic_resource};
@@ -159,6 +159,20 @@ impl BrowserTab {
         response
     }
 
+    /// Searches, and starts over if the broker's time budget may have cut the page short.
+    async fn search(&self, query: Value) -> Value {
+        const TIME_BUDGET: Duration = Duration::from_millis(400);
+        const PAGE_SIZE: usize = 50;
+        loop {
+            let started = Instant::now();
+            let found = self.call("search", query.clone()).await;
+            let is_full = message_texts(&found, "value").len() == PAGE_SIZE;
+            if is_full || found["remaining"] == 0 || started.elapsed() < TIME_BUDGET {
+                return found;
+            }
+        }
+    }
+
     /// Signs in as `alice` and returns the HTTP status.
     async fn sign_in(&mut self, password: &str) -> String {
         let body = json!({ "user": "alice", "password": password }).to_string();
@@ -188,11 +202,10 @@ async fn produced_message_is_searchable_and_partitioned_like_java_client() {
     assert_eq!(tab.call("produce", message).await, json!({ "partition": 6, "offset": 0 }));
     tab.call("produce", json!({ "topic": "t", "key": "foobar", "value": null })).await;
     tab.call("produce", json!({ "topic": "t", "value": "an apple" })).await;
-    let found = tab.call("search", query).await;
+    let found = tab.search(query).await;
     assert_eq!(message_texts(&found, "value"), ["two pears"]);
     assert_eq!(found["messages"][0]["headers"][0][1]["text"], "b");
-    let by_key =
-        tab.call("search", json!({ "topic": "t", "key": "foobar", "from": "earliest" })).await;
+    let by_key = tab.search(json!({ "topic": "t", "key": "foobar", "from": "earliest" })).await;
     assert_eq!(message_texts(&by_key, "value"), ["two pears", "none"]);
     let topics = tab.call("topics", json!({ "name": "T" })).await;
     assert_eq!((&topics["count"], &topics["topics"][0]["offsets"]), (&json!(1), &json!(3)));
@@ -262,10 +275,10 @@ async fn newest_first_search_skips_aborted_and_open_transactions() {
     producer.end_txn(&mut client, false).await;
     assert_eq!(producer.produce_record(&mut client, "t", "open").await, 0);
     let tab = BrowserTab::open(&server).await;
-    let newest = tab.call("search", json!({ "topic": "t" })).await;
+    let newest = tab.search(json!({ "topic": "t" })).await;
     let expected: Vec<_> = (10..60).rev().map(|n| n.to_string()).collect();
     assert_eq!(message_texts(&newest, "value"), expected);
-    let older = tab.call("search", json!({ "topic": "t", "ranges": newest["ranges"] })).await;
+    let older = tab.search(json!({ "topic": "t", "ranges": newest["ranges"] })).await;
     assert_eq!((message_texts(&older, "value").len(), &older["remaining"]), (10, &json!(0)));
 }
 
@@ -308,7 +321,7 @@ async fn previews_truncate_at_char_boundary_and_show_binary_as_hex() {
     client.produce("t", batch(NON_IDEMPOTENT, &[(1, None, &long)])).await;
     client.produce("t", batch(NON_IDEMPOTENT, &[(1, Some("\0\0\0\x2a"), "\u{7f}")])).await;
     let tab = BrowserTab::open(&server).await;
-    let found = tab.call("search", json!({ "topic": "t", "from": "earliest" })).await;
+    let found = tab.search(json!({ "topic": "t", "from": "earliest" })).await;
     let value = &found["messages"][0]["value"];
     assert_eq!(value["size"], 800_001);
     assert_eq!(value["text"].as_str().unwrap().len(), 4_095);
@@ -386,7 +399,7 @@ async fn excess_headers_are_counted_not_shown() {
     let mut body = Vec::new();
     put_record(0, 0, &encode_content(None, None, &vec![(&b""[..], None); 50_000]), &mut body);
     Client::new(&server).produce("t", batch_from_body(NON_IDEMPOTENT, 1, (1, 1), 0, &body)).await;
-    let found = BrowserTab::open(&server).await.call("search", json!({ "topic": "t" })).await;
+    let found = BrowserTab::open(&server).await.search(json!({ "topic": "t" })).await;
     let message = &found["messages"][0];
     assert_eq!(message["headers"].as_array().unwrap().len(), 100);
     assert_eq!(message["more_headers"], 49_900);
@@ -448,7 +461,7 @@ async fn live_tail_returns_each_new_message_once() {
             tab.call("produce", json!({ "topic": "t", "partition": partition, "value": value }))
                 .await;
         }
-        let response = tab.call("search", json!({ "topic": "t", "since": since })).await;
+        let response = tab.search(json!({ "topic": "t", "since": since })).await;
         let mut texts = message_texts(&response, "value");
         texts.sort_unstable();
         assert_eq!(texts, values);
@@ -457,7 +470,7 @@ async fn live_tail_returns_each_new_message_once() {
     tab.call("delete-topic", json!({ "topic": "t" })).await;
     tab.call("create-topic", json!({ "topic": "t", "partitions": 1 })).await;
     tab.call("produce", json!({ "topic": "t", "value": "new" })).await;
-    let response = tab.call("search", json!({ "topic": "t", "since": since })).await;
+    let response = tab.search(json!({ "topic": "t", "since": since })).await;
     assert_eq!(message_texts(&response, "value"), ["new"]);
 }
 
@@ -488,16 +501,16 @@ async fn records_with_a_schema_are_decoded_and_failures_affect_only_their_record
         .produce("t", batch(NON_IDEMPOTENT, &values.map(|value| (1, None, value))))
         .await;
     let query = json!({ "topic": "t", "from": "earliest" });
-    let undecoded = BrowserTab::open(&server).await.call("search", query.clone()).await;
+    let undecoded = BrowserTab::open(&server).await.search(query.clone()).await;
     let value = &undecoded["messages"][0]["value"];
     assert_eq!((&value["schema_id"], &value["readable"]), (&json!(7), &json!("pear")));
 
     let tab = BrowserTab::open_with_options(&server, Plaintext, start_registry().await).await;
-    let found = tab.call("search", query).await;
+    let found = tab.search(query).await;
     assert_eq!(message_texts(&found, "value"), [r#"{"fruit":"pear"}"#, "none", "none", "text"]);
     assert_eq!(found["messages"][1]["value"]["error"], "the data does not match schema 7");
     assert!(found["unknowns"][0].as_str().unwrap().starts_with("cannot use the schema registry"));
-    let by_field = tab.call("search", json!({ "topic": "t", "text": "FRUIT" })).await;
+    let by_field = tab.search(json!({ "topic": "t", "text": "FRUIT" })).await;
     assert_eq!(message_texts(&by_field, "value"), [r#"{"fruit":"pear"}"#]);
 }
 

@@ -120,7 +120,7 @@ async fn search_is_not_consumption_and_its_text_is_limited() {
     let server = in_memory_server();
     Client::new(&server).produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
     let (tab, topic) = (BrowserTab::open(&server).await, json!({ "topic": "t" }));
-    let found = tab.call("search", topic.clone()).await;
+    let found = tab.search(topic.clone()).await;
     assert_eq!(message_texts(&found, "value"), ["v"]);
     assert_eq!(found["unvisited_count"], 0);
     Sampler::new().sample(&[&server]).await;
