@@ -452,7 +452,7 @@ async fn queued_requests_of_deleted_user_are_dropped() {
     let server = server_with_alice().await;
     let (mut admin, mut client) = (Client::new(&server), Client::unauthenticated(&server));
     ALICE.authenticate(&mut client).await;
-    let long_poll = FetchRequest::default().with_max_wait_ms(500).with_min_bytes(1);
+    let long_poll = FetchRequest::default().with_max_wait_ms(60_000).with_min_bytes(1);
     client.send(&encode_frame(&long_poll.with_max_bytes(9), 11, 1)).await;
     for number in 0..60 {
         let topic = CreatableTopic::default()
