@@ -591,15 +591,16 @@ async fn timeouts_are_checked_in_slices() {
     assert_eq!((slices.len(), slices.iter().sum()), (2, 250));
 }
 
-/// Immediately proposes to abort the transactions that will have timed out after `elapsed_ms`.
+/// Immediately proposes to abort the open transaction if it will have timed out `elapsed_ms` after
+/// its start.
 pub(crate) fn abort_timed_out_after(
     server: &ServerState,
     elapsed_ms: u64,
 ) -> impl Future<Output = Vec<Outcome>> + use<> {
     let proposed = server.broker.propose_with(move |broker| {
         let now = broker.now();
-        // A transaction may have started on a broker whose clock is ahead.
-        let time_ms = now.time_ms.max(broker.engine().time_ms()) + elapsed_ms;
+        let (_, open) = broker.engine().open_transactions_from("").next().unwrap();
+        let time_ms = open.started_at_ms.unwrap() + elapsed_ms;
         let (since, later) = (Now { time_ms: 0, ..now }, Now { time_ms, ..now });
         (build_timeout_aborts(broker.engine(), later, "", |_| Some(since)).0, ())
     });
@@ -618,7 +619,7 @@ async fn timed_out_transaction_is_aborted_and_epoch_is_bumped() {
         let stable_offset = offset_fetch_request().with_require_stable(true);
         let error_code = client.call(&stable_offset, 7).await.topics[0].partitions[0].error_code;
         assert!(is_error(error_code, UnstableOffsetCommit));
-        abort_timed_out_after(&server, 59_000).await;
+        abort_timed_out_after(&server, 59_999).await;
         assert_eq!(end_offsets(&mut client, "t").await, (0, 1));
         abort_timed_out_after(&server, 60_000).await;
         assert_eq!(end_offsets(&mut client, "t").await, (2, 2));
