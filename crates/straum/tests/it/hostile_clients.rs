@@ -186,22 +186,28 @@ async fn fetch_reserves_actual_batch_size_not_max_message_bytes() {
 
 /// One broker thread serves all clients, so a 100 kB batch that expands to millions of records must
 /// not occupy it.
-#[tokio::test(flavor = "multi_thread")]
-async fn record_validation_does_not_block_other_clients() {
-    let server = in_memory_server();
-    let mut bad = Client::new(&server);
-    bad.create_topic("t", 1, &[("cleanup.policy", "compact")]).await;
-    let (times, record) = crate::common::encode_records(&[(1, Some(""), "")]);
-    let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
-    let count = 1_000_000;
-    gzip.write_all(&record.repeat(count)).unwrap();
-    let bomb = batch_from_body(NON_IDEMPOTENT, count, times, 1, &gzip.finish().unwrap());
-    let bombs = produce_request("t", vec![(0, bomb); 20]);
-    bad.send(&encode_frame(&bombs, 9, 1)).await;
-    sleep(Duration::from_millis(50)).await;
-    Client::new(&server).produce("other", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
-    let is_waiting = timeout(Duration::ZERO, bad.receive()).await.is_err();
-    assert!(is_waiting, "the other client had to wait for the decompression");
+#[test]
+fn record_validation_does_not_block_other_clients() {
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    runtime.enable_all().max_blocking_threads(1).build().unwrap().block_on(async {
+        let server = in_memory_server();
+        let mut bad = Client::new(&server);
+        bad.create_topic("t", 1, &[("cleanup.policy", "compact")]).await;
+        let (times, record) = crate::common::encode_records(&[(1, Some(""), "")]);
+        let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        let count = 1_000_000;
+        gzip.write_all(&record.repeat(count)).unwrap();
+        let bomb = batch_from_body(NON_IDEMPOTENT, count, times, 1, &gzip.finish().unwrap());
+        let bombs = produce_request("t", vec![(0, bomb); 20]);
+        // The validation cannot end while this occupies the only blocking thread.
+        let (_release, released) = std::sync::mpsc::channel::<()>();
+        tokio::task::spawn_blocking(move || released.recv());
+        bad.send(&encode_frame(&bombs, 9, 1)).await;
+        sleep(Duration::from_millis(50)).await;
+        Client::new(&server).produce("other", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
+        let is_waiting = timeout(Duration::ZERO, bad.receive()).await.is_err();
+        assert!(is_waiting, "the other client had to wait for the decompression");
+    });
 }
 
 #[tokio::test]
