@@ -36,9 +36,16 @@ impl Scrape {
     async fn new(brokers: &TestDeployment) -> Self {
         let mut text = String::new();
         for server in brokers.servers() {
-            server.broker.read_barrier().await.unwrap();
-            let chunks = render_metrics(Arc::clone(server), Arc::default()).await;
-            text += &chunks.try_collect::<String>().await.unwrap();
+            // A broker whose thread does not respond within a second omits most series.
+            loop {
+                server.broker.read_barrier().await.unwrap();
+                let chunks = render_metrics(Arc::clone(server), Arc::default()).await;
+                let scraped = chunks.try_collect::<String>().await.unwrap();
+                if !scraped.contains("\nstraum_ready 0\n") {
+                    text += &scraped;
+                    break;
+                }
+            }
         }
         Self(text)
     }
