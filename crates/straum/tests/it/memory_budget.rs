@@ -142,7 +142,7 @@ async fn member_that_waits_for_rebalance_holds_no_request_memory() {
 async fn repeated_sync_is_not_answered_without_memory_for_the_assignment() {
     let server = small_server();
     let (memory, mut client) = (&server.limits.memory, Client::new(&server));
-    let joined = client.call(&join_group("g"), 2).await;
+    let joined = client.call(&join_group("g").with_rebalance_timeout_ms(60_000), 2).await;
     let sync = SyncGroupRequest::default()
         .with_group_id(join_group("g").group_id)
         .with_generation_id(joined.generation_id)

@@ -78,7 +78,8 @@ pub(crate) async fn coordinator(brokers: &TestDeployment, group: &'static str) -
 /// Joins a classic group as its leader, and assigns itself the partitions of topic `t`. Returns
 /// the member id.
 async fn join_classic(client: &mut Client, group: &str, partitions: i32) -> StrBytes {
-    let joined = client.call(&join_group(group).with_protocol_type(str_bytes("consumer")), 1).await;
+    let join = join_group(group).with_rebalance_timeout_ms(60_000);
+    let joined = client.call(&join.with_protocol_type(str_bytes("consumer")), 1).await;
     let assigned = TopicPartition::default().with_topic(topic_name("t"));
     let assigned = assigned.with_partitions((0..partitions).collect());
     let mut bytes = BytesMut::new();
