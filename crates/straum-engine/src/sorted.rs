@@ -268,11 +268,9 @@ impl<F: Directory> ColdStorage for SortedSegments<F> {
         threshold: SearchThreshold,
     ) -> Result<Option<PayloadMatch>, SearchError> {
         let (first, mut from) = self
-            .first_segment_matching(log, |summary| match threshold {
-                SearchThreshold::Time(time_ms) => {
-                    summary.max_time_ms >= time_ms && summary.next_offset > log.start_offset
-                }
-                SearchThreshold::CumulativeBytes(bytes) => summary.end_bytes > bytes,
+            .first_segment_matching(log, |summary| {
+                summary.next_offset > log.start_offset
+                    && threshold.is_reached(summary.end_bytes, summary.max_time_ms)
             })
             .map_err(|error| SearchError { error, searched_to: log.start_offset })?;
         let mut segments = self.segments[first..].iter();

@@ -523,7 +523,7 @@ impl<T: ReadFile> SegmentReader<T> {
             let is_before = |number| match threshold {
                 SearchThreshold::Time(time_ms) => Ok(row(number)?.max_time_ms < time_ms),
                 SearchThreshold::CumulativeBytes(bytes) => {
-                    let chunk = self.chunk_at(log, row(number)?.first_offset)?;
+                    let chunk = self.chunk_at(log, row(number)?.first_offset.max(from))?;
                     Ok(chunk.is_some_and(|chunk| chunk.log_byte_range().end <= bytes))
                 }
             };
