@@ -9,14 +9,17 @@
 //! A pass steps over a segment whose live payloads it cannot read. Corruption that affects nothing
 //! live is dropped unread (`sorted/inference.rs`).
 
+use std::collections::HashMap;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
 use super::sorting::install_segment;
+use crate::chunk::MAX_CHUNK_BYTES;
 use crate::command::Command;
 use crate::errors::ReadError;
 use crate::files::{File, FileSystem, ignore_not_found, is_out_of_space};
+use crate::offset::Offset;
 use crate::sorted::file::SortedSegment;
 use crate::sorted::format::SortedTrailer;
 use crate::sorted::inference::infer_dead_rows;
@@ -48,6 +51,9 @@ pub(crate) struct SegmentRewriter<T> {
     pass: RewritePass<T>,
     /// What the current pass has found out about each segment that it has scanned.
     scanned: Vec<ScannedSegment>,
+    /// By slot: a log's id and start offset, and its live bytes in the segment in which it starts.
+    /// Measuring them reads a chunk, so passes do that only once after each truncation.
+    measured_starts: HashMap<u32, ((u64, Offset), u64)>,
     /// The current pass rewrites a segment once one in this many bytes is dead.
     dead_divisor: u64,
     /// The number of idle slices until the next pass, if the last one ran out of disk space.
@@ -88,6 +94,7 @@ impl<T> Default for SegmentRewriter<T> {
             has_skipped_base: false,
             pass: RewritePass::Idle,
             scanned: Vec::new(),
+            measured_starts: HashMap::new(),
             dead_divisor: 2,
             retry_after_slices: None,
             read_errors: Vec::new(),
@@ -269,12 +276,20 @@ impl<T: File> SegmentRewriter<T> {
             Ok((rows, reader)) => {
                 for (_, slot, log) in rows {
                     let Some((start, _)) = starts(slot, log.summary.id) else { continue };
-                    if log.first_offset < start && start < log.summary.next_offset {
-                        cost_bytes += SCAN_COST_BYTES;
-                    }
-                    // A rewrite would need the same chunk, and report the error.
-                    segment.live_bytes +=
-                        reader.live_bytes(&log, start).unwrap_or(log.size_bytes());
+                    let key = (log.summary.id, start);
+                    let starts_here = log.first_offset < start && start < log.summary.next_offset;
+                    segment.live_bytes += match self.measured_starts.get(&slot) {
+                        Some(&(measured, bytes)) if starts_here && measured == key => bytes,
+                        _ => match reader.live_bytes(&log, start) {
+                            Ok(bytes) if starts_here => {
+                                self.measured_starts.insert(slot, (key, bytes));
+                                cost_bytes += MAX_CHUNK_BYTES;
+                                bytes
+                            }
+                            // A rewrite would need the same chunk, and report the error.
+                            bytes => bytes.unwrap_or(log.size_bytes()),
+                        },
+                    };
                 }
             }
             Err(error) => {

@@ -13,8 +13,8 @@ use super::format::{
 };
 use super::retained_wal::RetainedWalSegment;
 use super::state_items::restore_items;
-use crate::chunk::Chunk;
 use crate::chunk::threshold::{PayloadMatch, SearchThreshold};
+use crate::chunk::{Chunk, MAX_CHUNK_BYTES};
 use crate::errors::ReadError;
 use crate::files::header::HeaderError;
 use crate::files::names::{sorted_segment_name, wal_segment_name};
@@ -452,7 +452,11 @@ impl<T: ReadFile> SegmentReader<T> {
         if start <= log.first_offset {
             return Ok(log.size_bytes());
         }
-        let Some(range) = self.chunk_ranges(log, start, 0)?.pop() else { return Ok(0) };
+        let range = self.chunk_ranges(log, start, 0)?.pop();
+        let Some(range) = range.filter(|range| !range.is_empty()) else { return Ok(0) };
+        if log.retained_wal_bytes == 0 && range.end - range.start > 2 * MAX_CHUNK_BYTES as u64 {
+            return Ok(log.byte_range.end - range.start); // The chunk has only one payload.
+        }
         let chunk = read_chunk(&self.read(range.clone())?, &self.sorted.header, log.summary.id);
         let (dead_frame_bytes, start_bytes) = match chunk {
             Some(StoredChunk::Inline(chunk)) => {

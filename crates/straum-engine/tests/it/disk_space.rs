@@ -54,6 +54,24 @@ fn truncating_a_few_large_payloads_before_many_small_ones_reclaims_disk_space() 
     }
 }
 
+#[test]
+fn passes_do_not_reread_logs_that_have_not_changed() {
+    let files = SimulatedFileSystem::new(1);
+    let mut engine = open(&files, options(64 * 1024));
+    for log in (0..100).map(|n| n.to_string()) {
+        append(&mut engine, &log, 200, 1_000);
+        engine.apply(&Command::Truncate { log: &log, before: 1 }).unwrap();
+    }
+    let [_, _, read_bytes] = [1, 2, 3].map(|round| {
+        append(&mut engine, "other", 1_000, 1_000);
+        truncate_and_rewrite(&mut engine, "0", 1); // Lets sorting finish.
+        let before_bytes = files.total_bytes_read();
+        truncate_and_rewrite(&mut engine, "other", round * 1_000);
+        files.total_bytes_read() - before_bytes
+    });
+    assert!((1..300_000).contains(&read_bytes), "{read_bytes} bytes, and 800,000 are live");
+}
+
 /// The documented guarantee is that dead payloads take at most as much disk space as live ones,
 /// plus half a segment and the newest segment.
 #[test]
