@@ -240,7 +240,7 @@ impl RetryingClient {
         if head.status == StatusCode::NOT_FOUND && needs_code {
             // A proxy without a backend also responds with 404. Believing it would stop the broker.
             let text = String::from_utf8_lossy(&bytes);
-            if !text.to_lowercase().contains("code>") && !text.contains("\"code\"") {
+            if !["<Code>", "NoSuchKey"].iter().any(|code| text.contains(code)) {
                 return Err(AttemptError::Status(head.status, text.into()));
             }
         }

@@ -212,10 +212,12 @@ async fn start_survives_a_fault_at_each_request_and_counts_every_attempt() {
 
 #[tokio::test(start_paused = true)]
 async fn not_found_without_an_error_code_is_not_believed() {
-    let s3 = FakeS3::failing_once(1, Fault::ProxyNotFound(""));
-    let (client, path) = (s3.client(), Path::from("object"));
-    client.put(&path, "contents".into()).await.unwrap();
-    client.get(&path).await.unwrap();
+    for page in ["", "<p><code>/object</code> was not found", r#"{"code":404}"#] {
+        let s3 = FakeS3::failing_once(1, Fault::ProxyNotFound(page));
+        let (client, path) = (s3.client(), Path::from("object"));
+        client.put(&path, "contents".into()).await.unwrap();
+        client.get(&path).await.unwrap();
+    }
 }
 
 /// The response to a HEAD request has no body, so nothing shows that a 404 is from a proxy.
