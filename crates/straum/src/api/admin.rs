@@ -20,6 +20,10 @@ use crate::metadata::topics::MAX_TOTAL_PARTITIONS;
 /// The maximum request timeout, in milliseconds. Also used for requests without a timeout field.
 pub(super) const MAX_TIMEOUT_MS: i32 = 25_000;
 
+/// A request starts no change after this time. A huge one could otherwise keep the permissions with
+/// which it arrived for as long as its sender slows it down.
+pub(super) const AUTHORIZATION_LIFETIME: Duration = Duration::from_secs(25);
+
 /// The minimum request timeout, in milliseconds. Kafka clients send 0 to mean "do not wait", and
 /// expect no error.
 const MIN_TIMEOUT_MS: i32 = 5_000;
@@ -59,6 +63,7 @@ pub(super) fn error_code<T>(result: &Result<T, ApiError>) -> i16 {
 pub(super) struct AdminOperation<'a> {
     call: &'a ApiCall,
     image: Arc<MetadataImage>,
+    started_at: Instant,
     deadline: Instant,
 }
 
@@ -71,7 +76,7 @@ impl<'a> AdminOperation<'a> {
         if Instant::now() > if has_left { started_at + ABANDONED_TIMEOUT } else { deadline } {
             return Err(CloseConnection("the request timed out waiting for the journal".into()));
         }
-        Ok(Self { call, image, deadline })
+        Ok(Self { call, image, started_at, deadline })
     }
 
     /// Returns the metadata image as of the read barrier.
@@ -114,6 +119,10 @@ impl<'a> AdminOperation<'a> {
         plan: impl Fn(&MetadataImage) -> Result<(WriteBatch, T), ApiError>,
     ) -> Result<(T, Vec<Outcome>), ApiError> {
         let broker = &self.call.server.broker;
+        if self.started_at.elapsed() > AUTHORIZATION_LIFETIME {
+            let reason = "the request timed out before this change started: send smaller requests";
+            return Err((ResponseError::RequestTimedOut, reason.into()));
+        }
         loop {
             // A deleted user's ACLs remain, so with a newer image it could recreate itself.
             image = self.call.check_user_exists(image).map_err(|CloseConnection(reason)| {

@@ -10,7 +10,9 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::delete_groups_response::DeletableGroupResult;
 use kafka_protocol::messages::{DeleteGroupsRequest, DeleteGroupsResponse, GroupId};
 use straum_engine::{Command, ShareAction, ShareCommand};
+use tokio::time::Instant;
 
+use super::admin::AUTHORIZATION_LIFETIME;
 use super::call::{ApiCall, CloseConnection, with_coordinator_timeout};
 use super::to_error_code;
 use crate::audit::AuditedChange;
@@ -34,7 +36,7 @@ pub(crate) async fn handle(
     let barrier =
         async { call.read_barrier().await.map_err(|_| ResponseError::CoordinatorNotAvailable) };
     let image = with_coordinator_timeout(barrier).await;
-    let mut seen = HashSet::new();
+    let (deadline, mut seen) = (Instant::now() + AUTHORIZATION_LIFETIME, HashSet::new());
     let ids: Arc<[_]> =
         request.groups_names.iter().filter(|id| seen.insert(*id)).cloned().collect();
     let authorize = |id: &GroupId| {
@@ -43,7 +45,7 @@ pub(crate) async fn handle(
     let mut results: Vec<_> = ids.iter().map(authorize).collect();
     let mut pending: VecDeque<_> = (0..ids.len()).filter(|index| results[*index].is_ok()).collect();
     let mut audits: HashMap<usize, AuditedChange> = HashMap::new();
-    while !pending.is_empty() {
+    while !pending.is_empty() && Instant::now() < deadline {
         let indexes: Vec<_> = pending.iter().copied().take(STEP_ITEMS).collect();
         for &index in &indexes {
             audits
@@ -78,6 +80,9 @@ pub(crate) async fn handle(
             }
             Err(error) => pending.drain(..).for_each(|index| results[index] = Err(error)),
         }
+    }
+    for index in pending {
+        results[index] = Err(ResponseError::RequestTimedOut);
     }
     let results = ids.iter().zip(results).map(|(id, result)| {
         DeletableGroupResult::default()

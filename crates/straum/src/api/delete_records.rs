@@ -71,6 +71,8 @@ async fn truncate_partition(
     let bounds =
         call.server.broker.read_local(move |broker| broker.engine().bounds(&log_name)).await;
     let bounds = bounds.map_err(|_| to_api_error(ResponseError::RequestTimedOut))?;
+    // The log's end may include records that were produced after a revocation.
+    truncatable_log_name(call, &call.server.broker.image(), topic, requested.partition_index)?;
     let (old_start, end) = bounds.map_or((0, 0), |it| (it.start_offset, it.next_offset));
     let before = if requested.offset == HIGH_WATERMARK {
         Some(end)

@@ -17,14 +17,15 @@ pub(crate) async fn handle(
     call: ApiCall,
     request: WriteTxnMarkersRequest,
 ) -> Result<WriteTxnMarkersResponse, CloseConnection> {
-    let image = call.read_barrier().await?;
-    let authorizer = call.context.authorizer(&image);
-    let find_log = |topic: &str, partition| {
-        let topic = authorizer.topic_as_cluster_admin(topic)?;
-        topic.log_name(partition).ok_or(ResponseError::UnknownTopicOrPartition)
-    };
+    call.read_barrier().await?;
     let mut response = WriteTxnMarkersResponse::default();
     for marker in &request.markers {
+        let image = call.fresh_image().await?; // A long request must not outlast a revocation.
+        let authorizer = call.context.authorizer(&image);
+        let find_log = |topic: &str, partition| {
+            let topic = authorizer.topic_as_cluster_admin(topic)?;
+            topic.log_name(partition).ok_or(ResponseError::UnknownTopicOrPartition)
+        };
         let logs = marker.topics.iter().flat_map(|topic| {
             topic.partition_indexes.iter().flat_map(|partition| find_log(&topic.name, *partition))
         });

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::api_versions::send_all_apis;
+use crate::client_scenarios::lookup_offset;
 use crate::common::{
     Client, NON_IDEMPOTENT, batch, enforce_acls, fetch_request, group_id, in_memory_server,
     list_offsets_request, offset_commit_request, partition_log_name, produce_request,
@@ -13,12 +14,15 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::consumer_group_heartbeat_response::Assignment;
 use kafka_protocol::messages::create_acls_request::AclCreation;
 use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
+use kafka_protocol::messages::delete_records_request::{
+    DeleteRecordsPartition, DeleteRecordsTopic,
+};
 use kafka_protocol::messages::delete_topics_request::DeleteTopicState;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::{
-    ConsumerGroupHeartbeatRequest, CreateAclsRequest, DeleteAclsRequest, DeleteTopicsRequest,
-    DescribeAclsRequest, InitProducerIdRequest, ListGroupsRequest, MetadataRequest,
-    TransactionalId,
+    ConsumerGroupHeartbeatRequest, CreateAclsRequest, DeleteAclsRequest, DeleteRecordsRequest,
+    DeleteTopicsRequest, DescribeAclsRequest, InitProducerIdRequest, ListGroupsRequest,
+    MetadataRequest, TransactionalId,
 };
 use straum::api::APIS;
 use straum::api::server::ServerState;
@@ -367,4 +371,26 @@ async fn before_enforcement_only_super_users_manage_acls_and_all_else_is_allowed
         .call(&produce_request("t", vec![(0, batch(NON_IDEMPOTENT, &[(5, None, "v")]))]), 9)
         .await;
     assert_eq!(rejected.responses[0].partition_responses[0].error_code, 29);
+}
+
+#[tokio::test]
+async fn long_delete_records_spares_what_is_produced_after_a_revocation() {
+    let server = server_with_acls();
+    let (mut admin, mut eve) =
+        (Client::authenticated_as(&server, ADMIN), Client::authenticated_as(&server, EVE));
+    let record = batch(NON_IDEMPOTENT, &[(1, None, "v")]);
+    admin.produce("t", record.clone()).await;
+    allow(&mut admin, EVE, Operation::Delete, topic_resource("t")).await;
+    let topic = DeleteRecordsTopic::default()
+        .with_name(topic_name("t"))
+        .with_partitions(vec![DeleteRecordsPartition::default().with_offset(-1); 30_000]);
+    let request = DeleteRecordsRequest::default().with_topics(vec![topic]).with_timeout_ms(25_000);
+
+    tokio::join!(eve.call(&request, 2), async {
+        while lookup_offset(&mut admin, "t", -2).await.1 == 0 {}
+        assert_eq!(delete_acls(&mut admin, Operation::Delete).await, 1);
+        assert_eq!(admin.produce("t", record).await.base_offset, 1);
+    });
+
+    assert_eq!(lookup_offset(&mut admin, "t", -2).await.1, 1);
 }
