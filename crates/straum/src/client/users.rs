@@ -93,8 +93,10 @@ impl Client {
                 AlterUserScramCredentialsRequest::default().with_deletions(vec![deletion]);
             self.alter_credential(&user.name, &request).await?;
         }
-        // This also fails for a client that has deleted its own user.
-        if self.describe_user(&user.name).await.is_ok() {
+        // Not retried, because it fails for a client that has deleted its own user.
+        let request = DescribeUserScramCredentialsRequest::default().with_users(None);
+        let users = self.send_once(&request).await.map(|response| response.results);
+        if users.is_ok_and(|users| users.iter().any(|listed| *listed.user == *user.name)) {
             return Err(ClientError::Invalid(format!(
                 "user {} still exists, because its password was set during the deletion. Revoke its Alter permission on the cluster, and delete it again",
                 user.name
