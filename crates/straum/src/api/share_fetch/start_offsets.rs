@@ -44,7 +44,10 @@ pub(in crate::api) async fn initialize(
     let write_bytes = (count * (group.len() + SEEK_BYTES)).min(MAX_WRITE_BATCH_BYTES);
     memory.grow((count * PARTITION_BYTES + 3 * write_bytes).min(memory.max_growth_bytes())).await?;
     let (id, logs) = (group.clone(), Arc::clone(&topic.logs));
-    call.read_barrier().await?;
+    // The write would change nothing, and a fetch would repeat it for each partition.
+    if call.read_barrier().await?.topic_by_id(topic.id).is_none() {
+        return Ok(Err(ResponseError::UnknownTopicId));
+    }
     let plan = call.server.broker.read_applied(move |broker: &Broker| {
         let engine = broker.engine();
         share_group_register(engine, &id)?;
