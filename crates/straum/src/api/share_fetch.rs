@@ -511,6 +511,17 @@ impl<'a> Exchange<'a> {
             delivery_limit: group.settings.delivery_limit,
         };
         let mut claims = self.claim_records(&authorizer, &group, candidates, allowance).await?;
+        if !claims.is_empty() {
+            // That may have waited, and then read records that were produced after a revocation.
+            let image = call.fresh_image().await?;
+            let authorizer = call.context.authorizer(&image);
+            if authorizer.authorize_group(&group.id).is_err()
+                || claims.iter().any(|claim| find_partition(&authorizer, claim.id).is_err())
+            {
+                claims.clear();
+                self.should_retry = true;
+            }
+        }
         if let Err(throttle_time_ms) = self.charge_quota(&claims) {
             self.response.throttle_time_ms = throttle_time_ms;
             claims.clear();

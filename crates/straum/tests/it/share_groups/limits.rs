@@ -23,9 +23,9 @@ use super::queue::{ACCEPT, OFFSET_RESET, Queue, RELEASE, RENEW, acquired, partit
 use crate::authorization::{ADMIN, ALICE, allow, delete_acls, topic_resource};
 use crate::common::{
     Client, NON_IDEMPOTENT, batch, compressed_batch, enforce_acls, group_id, in_memory_server,
-    open_broker, produce_request, start_server, str_bytes,
+    open_broker, produce_request, server_with_super_user, start_server, str_bytes,
 };
-use crate::memory_budget::small_server;
+use crate::memory_budget::{small_server, wait_until};
 use crate::process::SmallDisk;
 use crate::quotas::alter_request;
 use crate::simulated::Simulation;
@@ -110,6 +110,29 @@ fn consumer_needs_read_permission_on_the_group_and_the_topic() {
         assert_eq!(a.poll().await, [(0, 0, 1)]);
         assert_eq!(a.acknowledge(&[(0, 0, ACCEPT)]).await, 0);
     });
+}
+
+#[tokio::test]
+async fn fetch_that_has_waited_for_memory_is_authorized_again() {
+    let mut queue = Queue::create(&[server_with_super_user(ADMIN, true)], 0).await;
+    let group = (ResourceType::Group, PatternType::Literal, "g");
+    allow(&mut queue.admin, ALICE, Operation::Read, group).await;
+    allow(&mut queue.admin, ALICE, Operation::Read, topic_resource("t")).await;
+    let mut a = queue.consumer(0, "a").await;
+    a.client = Client::authenticated_as(&a.server, ALICE);
+    assert_eq!(a.try_poll().await, []);
+    queue.admin.produce("t", batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(1_000_000))])).await;
+    let memory = &queue.servers[0].limits.memory;
+    let hog = memory.open_account("hog".into(), 1).empty_reservation();
+    hog.resize(memory.capacity_bytes() - 2_500_000);
+
+    let (fetched, ()) = tokio::join!(a.try_poll(), async {
+        wait_until(|| memory.has_waiters()).await;
+        assert_eq!(delete_acls(&mut queue.admin, Operation::Read).await, 2);
+        drop(hog);
+    });
+
+    assert_eq!(fetched, []);
 }
 
 #[test]
