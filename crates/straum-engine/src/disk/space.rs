@@ -38,6 +38,10 @@ const MIN_SMALL_SEGMENT_BYTES: u32 = 128;
 /// The number of snapshots that the reserve has room for.
 const RESERVED_SNAPSHOTS: u64 = 4;
 
+/// The size up to which the reserve covers segments that are larger than the configured size. It
+/// is the default size, so that one oversized write does not enlarge the reserve.
+const MAX_INHERITED_BYTES: u64 = 32 << 20;
+
 const NO_HEADROOM: &str =
     "out of disk space (the remaining space is reserved for reclaiming deleted data)";
 
@@ -388,7 +392,8 @@ impl<F: FileSystem> DiskStorage<F> {
     fn target_reserve_bytes(&self, state: &State) -> u64 {
         let segment_bytes = u64::from(self.next_segment_bytes(state));
         // A copy, or a run with other options, may have left larger segments.
-        let rewrite_bytes = segment_bytes.max(self.sorted.max_section_bytes());
+        let rewrite_bytes =
+            segment_bytes.max(self.sorted.max_section_bytes().min(MAX_INHERITED_BYTES));
         let mut target_bytes =
             segment_bytes + rewrite_bytes + RESERVED_SNAPSHOTS * self.snapshot_bytes(state);
         if self.is_active_segment_small() {
