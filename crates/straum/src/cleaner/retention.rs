@@ -71,15 +71,15 @@ struct RetentionCheckResult {
     high_watermark: Offset,
     /// The oldest record within the retention time. No search is needed until it expires.
     oldest: Option<PayloadMatch>,
-    /// The last size check that found nothing to delete. It need not be repeated.
-    passed_size_check: SizeCheck,
+    /// The last search by size that found nothing to delete.
+    size_check: SizeCheck,
     /// The aborted-transaction index is known to have no entry before this offset.
     aborts_trimmed_to: Offset,
 }
 
-/// What the result of a search by size depends on. The size of the retained records is only an
-/// estimate, so it cannot rule out a search.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// A partition is within `retention_bytes` until more than `appended_bytes` have been appended to
+/// it in total. Its reported size is only an estimate, so that cannot rule out a search.
+#[derive(Clone, Copy, Debug, Default)]
 struct SizeCheck {
     appended_bytes: u64,
     retention_bytes: u64,
@@ -178,8 +178,10 @@ impl RetentionCheck {
         });
         let retention_bytes = topic.configs.retention_bytes().unwrap_or(u64::MAX);
         let size_check = SizeCheck { appended_bytes: bounds.appended_bytes, retention_bytes };
-        let by_size = Some(retention_bytes)
-            .filter(|max| bounds.appended_bytes > *max && size_check != previous.passed_size_check);
+        let is_known_to_fit = bounds.appended_bytes <= retention_bytes
+            || retention_bytes >= previous.size_check.retention_bytes
+                && bounds.appended_bytes <= previous.size_check.appended_bytes;
+        let by_size = (!is_known_to_fit).then_some(retention_bytes);
         let targets = [by_time.map(SearchTarget::Time), by_size.map(SearchTarget::BytesFromEnd)];
         let has_candidates =
             broker.runs_maintenance() && previous.high_watermark > bounds.start_offset;
@@ -212,8 +214,12 @@ impl RetentionCheck {
         if let Some(Ok(oldest)) = by_time {
             result.oldest = oldest;
         }
-        if matches!(by_size, Some(Ok(Some(first))) if first.offset <= self.start_offset) {
-            result.passed_size_check = self.size_check;
+        if let Some(Ok(Some(first))) = by_size
+            && first.offset <= self.start_offset
+        {
+            let SizeCheck { appended_bytes, retention_bytes } = self.size_check;
+            let appended_bytes = appended_bytes.max(first.bytes_before + retention_bytes);
+            result.size_check = SizeCheck { appended_bytes, retention_bytes };
         }
         let offset = |searched: Result<Option<PayloadMatch>, SearchError>| match searched {
             Ok(Some(first)) => first.offset.min(previous_end),

@@ -392,6 +392,14 @@ async fn retention_bytes_is_enforced_after_many_small_records_were_deleted() {
         }
         assert_eq!(lookup_offset(&mut broker.client, "t", -2).await.1, start_offset);
     }
+    // A partition that was below its limit is checked again as soon as it can have reached it.
+    assert_eq!(delete_records(&mut broker.client, "t", 1_030).await, (0, 1_030));
+    for count in 1..=12 {
+        broker.client.produce("t", large.clone()).await;
+        retention.enforce(&broker.server().broker).await.unwrap();
+        let start_offset = lookup_offset(&mut broker.client, "t", -2).await.1;
+        assert_eq!(start_offset, (1_020 + count).max(1_030));
+    }
 }
 
 #[tokio::test]
