@@ -125,9 +125,9 @@ struct FetchPlan {
     /// The number of partitions to read from object storage at once.
     concurrent_reads: usize,
     may_wait: bool,
-    /// Whether an error must be confirmed by a linearizable read. The client may have seen newer
-    /// state on another broker, or the cause of the error may not be durable yet.
-    has_unconfirmed_error: bool,
+    /// Whether a linearizable read must confirm an error, or a permission. The client may have seen
+    /// newer state on another broker, or a change may not be durable yet.
+    is_unconfirmed: bool,
     /// The delayed fetch to wait for, as long as there are too few records.
     delayed: Option<Arc<DelayedFetch>>,
     /// The memory that is reserved for the records, and that they need, in bytes.
@@ -193,7 +193,7 @@ async fn plan_and_wait(
         while !plan.is_complete() && !plan.lacks_memory() {
             plan = plan_next(call, plan, is_linearizable).await?;
         }
-        if plan.has_unconfirmed_error && !is_linearizable {
+        if plan.is_unconfirmed && !is_linearizable {
             drop(plan);
             Box::pin(call.read_barrier()).await?;
             is_linearizable = true;
@@ -259,7 +259,13 @@ async fn plan_next(
         return Ok(planned.await?);
     }
     let image = call.fresh_image().await?; // The published image is durable.
-    Ok(call.server.broker.read_local(move |broker| plan.plan_partitions(broker, &image)).await?)
+    let planned = call.server.broker.read_local(move |broker| {
+        let mut plan = plan.plan_partitions(broker, &image);
+        // The job may have waited long, and then found records produced after a revocation.
+        plan.is_unconfirmed |= broker.image().acls_version() != image.acls_version();
+        plan
+    });
+    Ok(planned.await?)
 }
 
 /// Returns the partitions that should be read from a new broker. A consumer with a rack chooses by
@@ -292,7 +298,7 @@ impl FetchPlan {
             budget: ReadBudget::new(max_bytes, 0),
             concurrent_reads: 1,
             may_wait: may_wait && request.max_wait_ms > 0,
-            has_unconfirmed_error: false,
+            is_unconfirmed: false,
             delayed: None,
             share_bytes,
             reserved_bytes: 0,
@@ -371,7 +377,7 @@ impl FetchPlan {
                 if self.planned_bytes() > 0 && planned.is_truncated(partition, is_read_committed) {
                     self.may_wait = false;
                 }
-                self.has_unconfirmed_error |= planned.error.is_some_and(may_be_stale);
+                self.is_unconfirmed |= planned.error.is_some_and(may_be_stale);
                 logs.extend(log.ok().filter(|_| self.missing_bytes() > 0));
                 self.topics[index].partitions.push(planned);
                 remaining -= 1;

@@ -76,6 +76,7 @@ pub struct MetadataImage {
     group_overrides: RedBlackTreeMapSync<Arc<str>, GroupOverrides>,
     default_group_settings: GroupSettings,
     acls: Acls,
+    acls_version: u64,
     users: ScramUsers,
     revocations_version: RegisterVersion,
     client_quotas: ClientQuotas,
@@ -104,6 +105,7 @@ impl MetadataImage {
             group_overrides: RedBlackTreeMapSync::default(),
             default_group_settings: GroupConfigs::new(None, &BrokerConfigs::default()).settings(),
             acls: Acls::new(acl_options),
+            acls_version: 0,
             users: ScramUsers::default(),
             revocations_version: 0,
             client_quotas: ClientQuotas::default(),
@@ -140,6 +142,7 @@ impl MetadataImage {
             image.acls.apply_register_change(register, version).map_err(unreadable)?;
             image.count_entries(register, count, image.acls.binding_count());
             image.topics_version += 1;
+            image.acls_version += 1;
         } else if register == FAKE_CREDENTIAL_SECRET || register.starts_with(USER_PREFIX) {
             let image = Arc::make_mut(image);
             let count = image.users.credential_count();
@@ -393,6 +396,11 @@ impl MetadataImage {
         self.require_group_configs(&mut batch, id);
         configs.push_write(&mut batch, id);
         batch
+    }
+
+    /// Returns a number that changes with the ACLs. It is comparable only within this process.
+    pub fn acls_version(&self) -> u64 {
+        self.acls_version
     }
 
     /// Returns the ACLs.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::api_versions::send_all_apis;
 use crate::client_scenarios::lookup_offset;
@@ -27,6 +28,8 @@ use kafka_protocol::messages::{
 use straum::api::APIS;
 use straum::api::server::ServerState;
 use straum::metadata::acl_binding::{Operation, PatternType, Permission, ResourceType};
+use straum::metadata::registers::{ACL_PREFIX, delete_register};
+use tokio::time::sleep;
 
 pub(crate) const ADMIN: &str = "User:admin";
 pub(crate) const ALICE: &str = "User:alice";
@@ -393,4 +396,32 @@ async fn long_delete_records_spares_what_is_produced_after_a_revocation() {
     });
 
     assert_eq!(lookup_offset(&mut admin, "t", -2).await.1, 1);
+}
+
+#[tokio::test]
+async fn fetch_that_has_waited_for_the_broker_thread_is_authorized_again() {
+    let server = server_with_acls();
+    let (mut admin, mut eve) =
+        (Client::authenticated_as(&server, ADMIN), Client::authenticated_as(&server, EVE));
+    admin.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
+    allow(&mut admin, EVE, Operation::Read, topic_resource("t")).await;
+    let binding = server
+        .broker
+        .read(|broker| broker.engine().registers(ACL_PREFIX).next().unwrap().0.to_owned());
+    let binding = binding.await.unwrap();
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    let (start, started) = tokio::sync::oneshot::channel();
+    let revoked = server.broker.propose_with(move |_| {
+        start.send(()).unwrap();
+        (delete_register(&binding).into(), released.recv())
+    });
+    started.await.unwrap();
+
+    let ((error_code, ..), ()) = tokio::join!(eve.fetch("t", 0), async {
+        sleep(Duration::from_millis(50)).await; // A slower request only weakens the test.
+        drop(release);
+    });
+
+    revoked.await.unwrap().1.unwrap();
+    assert_eq!(error_code, ResponseError::TopicAuthorizationFailed.code());
 }
