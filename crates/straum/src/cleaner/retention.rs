@@ -83,6 +83,17 @@ struct RetentionCheckResult {
 struct SizeCheck {
     appended_bytes: u64,
     retention_bytes: u64,
+    /// A compacted prefix counts as appended only until it is replaced, so the total can also fall.
+    has_prefix: bool,
+}
+
+impl SizeCheck {
+    /// Returns whether a partition that has passed this check would pass `next`, too.
+    fn implies(&self, next: &Self) -> bool {
+        next.retention_bytes >= self.retention_bytes
+            && (next.appended_bytes == self.appended_bytes
+                || next.appended_bytes < self.appended_bytes && !self.has_prefix)
+    }
 }
 
 impl RetentionEnforcer {
@@ -177,10 +188,11 @@ impl RetentionCheck {
             !previous.oldest.is_some_and(is_young)
         });
         let retention_bytes = topic.configs.retention_bytes().unwrap_or(u64::MAX);
-        let size_check = SizeCheck { appended_bytes: bounds.appended_bytes, retention_bytes };
-        let is_known_to_fit = bounds.appended_bytes <= retention_bytes
-            || retention_bytes >= previous.size_check.retention_bytes
-                && bounds.appended_bytes <= previous.size_check.appended_bytes;
+        let has_prefix = broker.engine().compacted_prefix(log).is_some();
+        let size_check =
+            SizeCheck { appended_bytes: bounds.appended_bytes, retention_bytes, has_prefix };
+        let is_known_to_fit =
+            bounds.appended_bytes <= retention_bytes || previous.size_check.implies(&size_check);
         let by_size = (!is_known_to_fit).then_some(retention_bytes);
         let targets = [by_time.map(SearchTarget::Time), by_size.map(SearchTarget::BytesFromEnd)];
         let has_candidates =
@@ -217,9 +229,12 @@ impl RetentionCheck {
         if let Some(Ok(Some(first))) = by_size
             && first.offset <= self.start_offset
         {
-            let SizeCheck { appended_bytes, retention_bytes } = self.size_check;
-            let appended_bytes = appended_bytes.max(first.bytes_before + retention_bytes);
-            result.size_check = SizeCheck { appended_bytes, retention_bytes };
+            let mut passed = self.size_check;
+            if !passed.has_prefix {
+                let limit_bytes = first.bytes_before + passed.retention_bytes;
+                passed.appended_bytes = passed.appended_bytes.max(limit_bytes);
+            }
+            result.size_check = passed;
         }
         let offset = |searched: Result<Option<PayloadMatch>, SearchError>| match searched {
             Ok(Some(first)) => first.offset.min(previous_end),

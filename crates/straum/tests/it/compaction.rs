@@ -360,6 +360,26 @@ async fn compaction_runs_alongside_retention_and_prefix_counts_toward_retention_
 }
 
 #[tokio::test]
+async fn retention_bytes_is_still_enforced_after_the_compacted_prefix_has_shrunk() {
+    let mut broker = OnDiskBroker::with_segment_bytes(256 * 1024);
+    let configs = [("cleanup.policy", "compact,delete"), COMPACTED[1], ("retention.ms", "-1")];
+    broker.client.create_topic("t", 1, &configs).await;
+    let (value, mut retention) = ("x".repeat(9_000), RetentionEnforcer::default());
+    for n in 0..40 {
+        produce_keyed(&mut broker.client, "t", &[(&format!("{n}"), Some(&value))]).await;
+        if n == 30 {
+            alter_config(&mut broker.client, (TOPIC, "t"), "retention.bytes", Some("30000")).await;
+        }
+        advance_and_compact(&broker, 10_000).await;
+        for _ in 0..3 {
+            retention.enforce(&broker.server().broker).await.unwrap();
+        }
+    }
+    let start = lookup_offset(&mut broker.client, "t", -2).await.1;
+    assert!((34..=37).contains(&start), "{start}");
+}
+
+#[tokio::test]
 async fn timestamp_lookups_return_only_retained_records() {
     let mut broker = OnDiskBroker::new();
     broker.client.create_topic("t", 1, &COMPACTED).await;
