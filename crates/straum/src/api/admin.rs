@@ -22,7 +22,7 @@ pub(super) const MAX_TIMEOUT_MS: i32 = 25_000;
 
 /// A request starts no change after this time. A huge one could otherwise keep the permissions with
 /// which it arrived for as long as its sender slows it down.
-pub(super) const AUTHORIZATION_LIFETIME: Duration = Duration::from_secs(25);
+const AUTHORIZATION_LIFETIME: Duration = Duration::from_secs(25);
 
 /// The minimum request timeout, in milliseconds. Kafka clients send 0 to mean "do not wait", and
 /// expect no error.

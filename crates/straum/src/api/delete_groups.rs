@@ -10,9 +10,7 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::delete_groups_response::DeletableGroupResult;
 use kafka_protocol::messages::{DeleteGroupsRequest, DeleteGroupsResponse, GroupId};
 use straum_engine::{Command, ShareAction, ShareCommand};
-use tokio::time::Instant;
 
-use super::admin::AUTHORIZATION_LIFETIME;
 use super::call::{ApiCall, CloseConnection, with_coordinator_timeout};
 use super::to_error_code;
 use crate::audit::AuditedChange;
@@ -36,7 +34,7 @@ pub(crate) async fn handle(
     let barrier =
         async { call.read_barrier().await.map_err(|_| ResponseError::CoordinatorNotAvailable) };
     let image = with_coordinator_timeout(barrier).await;
-    let (deadline, mut seen) = (Instant::now() + AUTHORIZATION_LIFETIME, HashSet::new());
+    let mut seen = HashSet::new();
     let ids: Arc<[_]> =
         request.groups_names.iter().filter(|id| seen.insert(*id)).cloned().collect();
     let authorize = |id: &GroupId| {
@@ -45,18 +43,24 @@ pub(crate) async fn handle(
     let mut results: Vec<_> = ids.iter().map(authorize).collect();
     let mut pending: VecDeque<_> = (0..ids.len()).filter(|index| results[*index].is_ok()).collect();
     let mut audits: HashMap<usize, AuditedChange> = HashMap::new();
-    while !pending.is_empty() && Instant::now() < deadline {
+    while !pending.is_empty() {
         let indexes: Vec<_> = pending.iter().copied().take(STEP_ITEMS).collect();
         for &index in &indexes {
             audits
                 .entry(index)
                 .or_insert_with(|| call.context.audit(Resource::Group(&ids[index]), ""));
         }
-        let ids = Arc::clone(&ids);
+        let (ids, context) = (Arc::clone(&ids), call.context.clone());
         let step = call.server.broker.run_in_coordinator(move |coordinator| {
             let mut items = 0;
             let deletions = indexes.into_iter().map_while(|index| {
-                (items < STEP_ITEMS).then(|| delete(coordinator, &ids[index], &mut items))
+                (items < STEP_ITEMS).then(|| {
+                    // The job may have waited long since the request was authorized.
+                    context
+                        .authorizer(coordinator.broker().image())
+                        .authorize_group(&ids[index])?;
+                    delete(coordinator, &ids[index], &mut items)
+                })
             });
             deletions.collect::<Vec<_>>()
         });
@@ -80,9 +84,6 @@ pub(crate) async fn handle(
             }
             Err(error) => pending.drain(..).for_each(|index| results[index] = Err(error)),
         }
-    }
-    for index in pending {
-        results[index] = Err(ResponseError::RequestTimedOut);
     }
     let results = ids.iter().zip(results).map(|(id, result)| {
         DeletableGroupResult::default()

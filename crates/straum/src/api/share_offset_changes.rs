@@ -71,10 +71,17 @@ pub(super) async fn write_changes(
         // The caller keeps its metadata meanwhile.
         let may_wait = call.server.limits.memory.check_may_wait();
         may_wait.map_err(|_| to_api_error(ResponseError::CoordinatorNotAvailable))?;
-        let (id, step) = (id.clone(), step.to_vec());
+        let (id, step, context) = (id.clone(), step.to_vec(), call.context.clone());
         let sender = call.context.client.sender(&call.context.client_id);
         let proposed = call.server.broker.run_in_coordinator(move |coordinator| {
             let mut group = coordinator.group(&id).map_err(to_api_error)?;
+            // The request may have waited long since it was authorized.
+            let authorizer = context.authorizer(group.image);
+            authorizer.authorize_group(&id).map_err(to_api_error)?;
+            for (topic, _) in step.iter().filter_map(|(log, _)| group.image.partition_for_log(log))
+            {
+                authorizer.authorize_topic(&topic.name).map_err(to_api_error)?;
+            }
             require_empty_share_group(&group, &id)?;
             let commands = step.iter().map(|(log, action)| {
                 Command::Share(ShareCommand { group: &id, log, action: *action })
