@@ -83,7 +83,8 @@ impl Client {
     }
 
     /// Deletes all credentials of a user. ACLs and quotas that name the user remain. Fails if the
-    /// user has got a new credential meanwhile: each is deleted by a request of its own.
+    /// user has got a new credential meanwhile: each is deleted by a request of its own. That goes
+    /// unnoticed if the users cannot be listed afterward.
     pub async fn delete_user(&self, user: &User) -> Result<()> {
         for mechanism in &user.mechanisms {
             let deletion = ScramCredentialDeletion::default()

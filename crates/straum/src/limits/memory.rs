@@ -164,8 +164,8 @@ struct Ledger {
     idle_bytes: usize,
     /// The part of `used_bytes` that was reserved to receive requests.
     received_bytes: usize,
-    /// The part of `used_bytes` that belongs to sessions, or that requests may keep while they
-    /// wait for records or a rebalance: up to [`SMALL_BYTES`] each.
+    /// The part of `used_bytes` that belongs to sessions, plus up to [`SMALL_BYTES`] for each
+    /// request that waits for records or a rebalance.
     parked_bytes: usize,
     heap_bytes: fn() -> usize,
     max_heap_bytes: usize,
