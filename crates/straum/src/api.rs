@@ -94,6 +94,7 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::ApiKey;
 use kafka_protocol::protocol::StrBytes;
 use straum_engine::WriteBatch;
+use tokio::time::Instant;
 
 use crate::api::call::{
     ApiCall, CloseConnection, HandlerFuture, PendingResponse, RequestContext, ready_handler,
@@ -300,12 +301,18 @@ pub async fn dispatch(
         Some(key) if !session.expects_raw_token() => i16::from_be_bytes(*key),
         _ => ApiKey::SaslAuthenticate as i16,
     };
+    let is_sasl_request =
+        [ApiKey::SaslHandshake as i16, ApiKey::SaslAuthenticate as i16].contains(&api_key);
+    let received_at = Instant::now();
     let scope = Arc::new(RequestScope {
         api_key,
         client: Arc::clone(&session.client),
         user_hash: session.user_hash(),
         connection: session.connection,
         waiting_since: session.busy_since,
+        received_at,
+        permissions_version: server.broker.permissions_version(),
+        session_expires_at: session.expires_at().filter(|it| received_at < *it && !is_sasl_request),
         memory,
         is_large: false.into(),
         is_late: false.into(),

@@ -13,16 +13,13 @@ use tokio::time::{Instant, timeout_at};
 
 use super::call::{ApiCall, CloseConnection};
 use crate::broker::WriteError;
+use crate::broker::handle::BrokerError;
 use crate::limits::per_user::FairLockGuard;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::topics::MAX_TOTAL_PARTITIONS;
 
 /// The maximum request timeout, in milliseconds. Also used for requests without a timeout field.
 pub(super) const MAX_TIMEOUT_MS: i32 = 25_000;
-
-/// A request starts no change after this time. A huge one could otherwise keep the permissions with
-/// which it arrived for as long as its sender slows it down.
-const AUTHORIZATION_LIFETIME: Duration = Duration::from_secs(25);
 
 /// The minimum request timeout, in milliseconds. Kafka clients send 0 to mean "do not wait", and
 /// expect no error.
@@ -63,7 +60,6 @@ pub(super) fn error_code<T>(result: &Result<T, ApiError>) -> i16 {
 pub(super) struct AdminOperation<'a> {
     call: &'a ApiCall,
     image: Arc<MetadataImage>,
-    started_at: Instant,
     deadline: Instant,
 }
 
@@ -76,7 +72,7 @@ impl<'a> AdminOperation<'a> {
         if Instant::now() > if has_left { started_at + ABANDONED_TIMEOUT } else { deadline } {
             return Err(CloseConnection("the request timed out waiting for the journal".into()));
         }
-        Ok(Self { call, image, started_at, deadline })
+        Ok(Self { call, image, deadline })
     }
 
     /// Returns the metadata image as of the read barrier.
@@ -119,10 +115,6 @@ impl<'a> AdminOperation<'a> {
         plan: impl Fn(&MetadataImage) -> Result<(WriteBatch, T), ApiError>,
     ) -> Result<(T, Vec<Outcome>), ApiError> {
         let broker = &self.call.server.broker;
-        if self.started_at.elapsed() > AUTHORIZATION_LIFETIME {
-            let reason = "the request timed out before this change started: send smaller requests";
-            return Err((ResponseError::RequestTimedOut, reason.into()));
-        }
         loop {
             // A deleted user's ACLs remain, so with a newer image it could recreate itself.
             image = self.call.check_user_exists(image).map_err(|CloseConnection(reason)| {
@@ -146,7 +138,9 @@ impl<'a> AdminOperation<'a> {
             }
             let retry_deadline = self.deadline.min(Instant::now() + MAX_RETRIED_ATTEMPT);
             let proposed = broker.propose_with(|_| (batch, memory)).await;
-            match proposed.map_or(Err(WriteError::ShuttingDown), |(_, result)| result) {
+            let timed_out =
+                |error: BrokerError| (ResponseError::RequestTimedOut, error.to_string());
+            match proposed.map(|(_, result)| result).map_err(timed_out)? {
                 Ok(outcomes) if outcomes == [Outcome::TooManyPartitions] => {
                     return Err(partition_limit_error());
                 }

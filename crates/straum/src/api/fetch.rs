@@ -262,7 +262,7 @@ async fn plan_next(
     let planned = call.server.broker.read_local(move |broker| {
         let mut plan = plan.plan_partitions(broker, &image);
         // The job may have waited long, and then found records produced after a revocation.
-        plan.is_unconfirmed |= broker.image().acls_version() != image.acls_version();
+        plan.is_unconfirmed |= broker.image().permissions_version() != image.permissions_version();
         plan
     });
     Ok(planned.await?)

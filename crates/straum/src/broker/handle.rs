@@ -37,13 +37,15 @@ const CLUSTER_FORMATION_TIME: Duration = Duration::from_secs(5);
 /// Resolves when the broker thread has exited and closed its files, with the fatal error, if any.
 pub type BrokerExitReceiver = oneshot::Receiver<Result<(), FatalError>>;
 
-/// The reason a read failed.
+/// The reason a job failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BrokerError {
     /// The broker is stale: it cannot confirm the end of the journal. It may recover.
     Unavailable,
     /// The broker has stopped.
     ShuttingDown,
+    /// The job's request has waited too long, and its sender's permissions may have ended meanwhile.
+    StaleAuthorization,
 }
 
 impl fmt::Display for BrokerError {
@@ -51,6 +53,9 @@ impl fmt::Display for BrokerError {
         f.write_str(match self {
             Self::Unavailable => "the broker cannot reach its storage",
             Self::ShuttingDown => "the broker is stopping",
+            Self::StaleAuthorization => {
+                "permissions changed or the SASL session expired while a request was delayed"
+            }
         })
     }
 }
@@ -116,13 +121,13 @@ pub struct BrokerHandle {
 /// Delivers the result of a job, which may have to wait for storage. Until then, the request's
 /// memory stays reserved, even if its connection closes.
 struct ResultSender<T> {
-    sender: oneshot::Sender<T>,
+    sender: oneshot::Sender<Result<T, BrokerError>>,
     request: Option<Arc<RequestScope>>,
 }
 
 impl<T> ResultSender<T> {
     fn send(self, result: T) {
-        self.sender.send(result).ok();
+        self.sender.send(Ok(result)).ok();
     }
 }
 
@@ -179,16 +184,23 @@ impl BrokerHandle {
         (Self { jobs, published, health, memory, cluster_versions }, mailbox)
     }
 
-    /// Queues a job that delivers its result through the sender.
+    /// Queues a job that delivers its result through the sender. Every read and write of a request
+    /// passes through here, so this is where a delayed one loses its permissions.
     fn enqueue<T: Send + 'static, F: FnOnce(&mut Broker, ResultSender<T>) + Send + 'static>(
         &self,
         job: F,
     ) -> impl Future<Output = Result<T, BrokerError>> + use<T, F> {
         let (sender, result) = oneshot::channel();
         let sender = ResultSender { sender, request: RequestScope::current() };
+        let work = move |broker: &mut Broker| match &sender.request {
+            Some(request) if request.has_stale_authorization(&broker.image) => {
+                sender.sender.send(Err(BrokerError::StaleAuthorization)).ok();
+            }
+            _ => job(broker, sender),
+        };
         // If the thread has exited, the job is dropped together with its sender.
-        self.jobs.send(Job::new(move |broker| job(broker, sender))).ok();
-        result.map(|result| result.map_err(|_| BrokerError::ShuttingDown))
+        self.jobs.send(Job::new(work)).ok();
+        result.map(|result| result.unwrap_or(Err(BrokerError::ShuttingDown)))
     }
 }
 
@@ -212,6 +224,11 @@ impl BrokerHandle {
     /// Returns the newest durable image, even if it is stale.
     pub fn image(&self) -> Arc<MetadataImage> {
         Arc::clone(&self.published.borrow().image)
+    }
+
+    /// Returns the [`MetadataImage::permissions_version`] of the newest durable image.
+    pub fn permissions_version(&self) -> u64 {
+        self.published.borrow().image.permissions_version()
     }
 
     /// Returns the newest durable image, or `None` if the broker is stale: it has not confirmed the

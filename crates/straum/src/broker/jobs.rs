@@ -18,6 +18,7 @@ use crate::audit::MissingPermissions;
 use crate::broker::Broker;
 use crate::limits::memory::Reservation;
 use crate::metadata::clients::Client;
+use crate::metadata::image::MetadataImage;
 use crate::metrics::{Metrics, api_name};
 
 /// The time after which work that can be divided ends its job, and queues another.
@@ -25,6 +26,10 @@ pub const TIME_SLICE: Duration = Duration::from_millis(1);
 
 /// A job that takes longer than this is logged.
 const MAX_JOB_TIME: Duration = Duration::from_millis(10);
+
+/// How long a request keeps the permissions with which it arrived, once they may have ended. Its
+/// sender could otherwise keep them at will, by delaying it. No admin request has a longer timeout.
+const AUTHORIZATION_GRACE_PERIOD: Duration = Duration::from_secs(25);
 
 tokio::task_local! {
     /// The request on whose behalf the current task queues jobs.
@@ -45,6 +50,12 @@ pub struct RequestScope {
     pub connection: ConnectionId,
     /// The earliest time at which the request can have arrived, unless the process was paused.
     pub waiting_since: Instant,
+    /// When the request had been read completely.
+    pub received_at: Instant,
+    /// The [`MetadataImage::permissions_version`] at that time.
+    pub permissions_version: u64,
+    /// When the SASL session that admitted the request expires, if ever.
+    pub session_expires_at: Option<Instant>,
     /// Whether the request was rejected because its client may have given up on it.
     pub is_late: AtomicBool,
     /// The memory for everything that the request reads, builds or writes.
@@ -66,6 +77,17 @@ impl RequestScope {
     pub fn reject_as_late_if(&self, condition: bool) -> bool {
         self.is_late.fetch_or(condition, Ordering::Relaxed);
         condition
+    }
+
+    /// Returns whether the SASL session that admitted the request has expired.
+    pub fn has_session_expired(&self) -> bool {
+        self.session_expires_at.is_some_and(|expiry| Instant::now() >= expiry)
+    }
+
+    /// Returns whether the request is too old for permissions that may have ended since it arrived.
+    pub(super) fn has_stale_authorization(&self, image: &MetadataImage) -> bool {
+        (self.permissions_version != image.permissions_version() || self.has_session_expired())
+            && self.received_at.elapsed() > AUTHORIZATION_GRACE_PERIOD
     }
 }
 
@@ -301,6 +323,7 @@ mod tests {
     use straum_engine::Now;
 
     use super::*;
+    use crate::broker::handle::{BrokerError, BrokerHandle};
     use crate::limits::memory::MemoryBudget;
     use crate::metadata::nodes::Node;
     use crate::metadata::security_protocol::SecurityProtocol;
@@ -324,6 +347,9 @@ mod tests {
             client,
             connection: ConnectionId::generate(),
             waiting_since: Instant::now(),
+            received_at: Instant::now(),
+            permissions_version: 0,
+            session_expires_at: None,
             memory,
             is_large: false.into(),
             is_late: false.into(),
@@ -339,8 +365,7 @@ mod tests {
             }
         }
         let (handle, _exit) =
-            crate::broker::handle::BrokerHandle::start(Fixture::new().broker, Metrics::default())
-                .unwrap();
+            BrokerHandle::start(Fixture::new().broker, Metrics::default()).unwrap();
         let (request, (sender, has_request)) = (connection("a"), mpsc::channel());
         let (probe, (release, released)) =
             (Probe(Arc::downgrade(&request), sender), mpsc::channel::<()>());
@@ -351,6 +376,28 @@ mod tests {
         );
         drop(release);
         assert_eq!(has_request.recv(), Ok(true));
+    }
+
+    #[tokio::test]
+    async fn old_request_runs_no_job_once_its_permissions_may_have_ended() {
+        let broker = Fixture::new().broker;
+        let current = broker.image().permissions_version();
+        let (handle, _exit) = BrokerHandle::start(broker, Metrics::default()).unwrap();
+        let run = async |age, permissions_version, session_expires_at| {
+            let request = RequestScope {
+                received_at: Instant::now() - age,
+                permissions_version,
+                session_expires_at,
+                ..Arc::into_inner(connection("a")).unwrap()
+            };
+            CURRENT_REQUEST.sync_scope(Arc::new(request), || handle.read_local(|_| ())).await
+        };
+        let (old, now) = (2 * AUTHORIZATION_GRACE_PERIOD, Instant::now());
+
+        assert_eq!(run(old, current, Some(now + Duration::from_hours(1))).await, Ok(()));
+        assert_eq!(run(Duration::ZERO, current + 1, Some(now)).await, Ok(()));
+        assert_eq!(run(old, current + 1, None).await, Err(BrokerError::StaleAuthorization));
+        assert_eq!(run(old, current, Some(now)).await, Err(BrokerError::StaleAuthorization));
     }
 
     /// A queue of jobs that record their names.

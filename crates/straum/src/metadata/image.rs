@@ -76,7 +76,7 @@ pub struct MetadataImage {
     group_overrides: RedBlackTreeMapSync<Arc<str>, GroupOverrides>,
     default_group_settings: GroupSettings,
     acls: Acls,
-    acls_version: u64,
+    permissions_version: u64,
     users: ScramUsers,
     revocations_version: RegisterVersion,
     client_quotas: ClientQuotas,
@@ -105,7 +105,7 @@ impl MetadataImage {
             group_overrides: RedBlackTreeMapSync::default(),
             default_group_settings: GroupConfigs::new(None, &BrokerConfigs::default()).settings(),
             acls: Acls::new(acl_options),
-            acls_version: 0,
+            permissions_version: 0,
             users: ScramUsers::default(),
             revocations_version: 0,
             client_quotas: ClientQuotas::default(),
@@ -142,7 +142,7 @@ impl MetadataImage {
             image.acls.apply_register_change(register, version).map_err(unreadable)?;
             image.count_entries(register, count, image.acls.binding_count());
             image.topics_version += 1;
-            image.acls_version += 1;
+            image.permissions_version += 1;
         } else if register == FAKE_CREDENTIAL_SECRET || register.starts_with(USER_PREFIX) {
             let image = Arc::make_mut(image);
             let count = image.users.credential_count();
@@ -181,7 +181,9 @@ impl MetadataImage {
             let overrides = stored.map(decode).transpose().map_err(unreadable)?;
             Arc::make_mut(image).set_group_overrides(id, overrides);
         } else if register == REVOCATIONS {
-            Arc::make_mut(image).revocations_version = stored.map_or(0, |(version, _)| version);
+            let image = Arc::make_mut(image);
+            image.revocations_version = stored.map_or(0, |(version, _)| version);
+            image.permissions_version += 1;
         } else if register == CLUSTER_ID {
             Arc::make_mut(image).cluster_id = value.map(|id| String::from_utf8_lossy(id).into());
         } else if register == CLUSTER_VERSION {
@@ -398,9 +400,10 @@ impl MetadataImage {
         batch
     }
 
-    /// Returns a number that changes with the ACLs. It is comparable only within this process.
-    pub fn acls_version(&self) -> u64 {
-        self.acls_version
+    /// Returns a number that changes with the ACLs, and when a credential is deleted. It is
+    /// comparable only within this process.
+    pub fn permissions_version(&self) -> u64 {
+        self.permissions_version
     }
 
     /// Returns the ACLs.

@@ -103,9 +103,6 @@ impl From<CloseConnection> for ConnectionError {
 /// A request in flight.
 struct PendingRequest {
     request: InFlight,
-    received_at: Instant,
-    /// When the SASL session that admitted the request expires, if ever.
-    session_expires_at: Option<Instant>,
     /// Signals [`RequestReader::produce_barrier`] once the request has taken effect.
     completed: Option<oneshot::Sender<()>>,
 }
@@ -328,7 +325,6 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
         if self.is_abandoned(&frame, server) {
             return Ok(true);
         }
-        let received_at = Instant::now();
         let dispatched = api::dispatch(&frame, memory, server, session).await?;
         self.identity.user_hash.store(session.user_hash(), Ordering::Relaxed);
         self.identity.is_peer.store(session.peer.is_some(), Ordering::Relaxed);
@@ -344,15 +340,10 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
         if api_key != ApiKey::Fetch as i16 {
             self.history.resize(session.producer_history.memory_bytes());
         }
-        let is_sasl_request =
-            [ApiKey::SaslHandshake as i16, ApiKey::SaslAuthenticate as i16].contains(&api_key);
-        let session_expires_at =
-            session.expires_at().filter(|expiry| received_at < *expiry && !is_sasl_request);
         let (completed, barrier) =
             api::affects_later_produce(api_key).then(oneshot::channel).unzip();
         self.produce_barrier = barrier.or(self.produce_barrier.take());
-        let request =
-            Box::new(PendingRequest { request, received_at, session_expires_at, completed });
+        let request = Box::new(PendingRequest { request, completed });
         Ok(queue.send(request).await.is_ok() && !session.has_failed_authentication())
     }
 
@@ -542,8 +533,8 @@ async fn write_responses(
         let Some(next) = writer.flush_while_waiting(pin!(in_flight.recv())).await? else {
             break;
         };
-        let PendingRequest { request, received_at, session_expires_at, completed } = *next;
-        if session_expires_at.is_some_and(|expiry| Instant::now() >= expiry) {
+        let PendingRequest { request, completed } = *next;
+        if request.scope.has_session_expired() {
             return Err(ConnectionError::Revoked); // An expired session's request must not start.
         }
         let scope = Arc::clone(&request.scope);
@@ -551,11 +542,11 @@ async fn write_responses(
         if let Some(completed) = completed {
             completed.send(()).ok();
         }
-        server.metrics.record_response(scope.api_key, received_at.elapsed());
+        server.metrics.record_response(scope.api_key, scope.received_at.elapsed());
         // Its retry would queue behind the same backlog, and be late again. A throttled client may
         // never drain it, so it has to reconnect.
         if scope.is_late.load(Ordering::Relaxed)
-            && received_at > scope.waiting_since + MAX_LATE_BACKLOG
+            && scope.received_at > scope.waiting_since + MAX_LATE_BACKLOG
         {
             in_flight.close();
         }

@@ -13,7 +13,7 @@ use straum::metadata::acls::AclOptions;
 
 use super::Simulation;
 use super::requests::{create_topic, delete_topic};
-use crate::common::str_bytes;
+use crate::common::{fetch_request, str_bytes};
 use crate::configs::{BROKER, alter_config_request};
 
 fn empty_simulation() -> Simulation {
@@ -184,6 +184,35 @@ fn one_of_several_simultaneous_duplicates_survives() {
     assert_eq!(take_exits(&mut simulation).len(), 2);
 }
 
+fn grant_to_bob() -> CreateAclsRequest {
+    let grant = AclCreation::default()
+        .with_resource_type(2)
+        .with_resource_name("t".into())
+        .with_principal("User:bob".into())
+        .with_host("*".into())
+        .with_operation(3)
+        .with_permission_type(3);
+    CreateAclsRequest::default().with_creations(vec![grant])
+}
+
+#[test]
+fn old_request_fails_only_if_acls_have_changed_since_it_arrived() {
+    let mut simulation = empty_simulation();
+    let acl_options = AclOptions { allows_if_no_acl_found: true, ..AclOptions::default() };
+    let options = BrokerOptions { enforce_acls: true, acl_options, ..BrokerOptions::default() };
+    start(&mut simulation, 1, &[1], options);
+    simulation.call(1, create_topic("u", 1), 7);
+    let long_poll = fetch_request("u", &[0], 0).with_min_bytes(1).with_max_wait_ms(40_000);
+
+    let (mut client, request) = (simulation.client(1), long_poll.clone());
+    let response = simulation.runtime.spawn(async move { client.try_call(&request, 12).await });
+    simulation.advance(Duration::from_secs(1));
+    simulation.call(1, grant_to_bob(), 2);
+
+    assert_eq!(simulation.wait_for(response).unwrap(), None);
+    assert!(simulation.call(1, long_poll, 12).is_some());
+}
+
 #[test]
 fn write_that_outlasts_an_outage_does_not_undo_a_deletion_of_acls() {
     let mut simulation = empty_simulation();
@@ -193,14 +222,7 @@ fn write_that_outlasts_an_outage_does_not_undo_a_deletion_of_acls() {
         start(&mut simulation, port, &[port], options);
     }
     simulation.advance(Duration::from_secs(5));
-    let grant = AclCreation::default()
-        .with_resource_type(2)
-        .with_resource_name("t".into())
-        .with_principal("User:bob".into())
-        .with_host("*".into())
-        .with_operation(3)
-        .with_permission_type(3);
-    let grant = CreateAclsRequest::default().with_creations(vec![grant]);
+    let grant = grant_to_bob();
     let any = DeleteAclsFilter::default()
         .with_resource_type_filter(1)
         .with_resource_name_filter(None)
