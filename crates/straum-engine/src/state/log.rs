@@ -119,6 +119,13 @@ impl Log {
         self.max_time_ms
     }
 
+    /// Returns the timestamp of the last payload of a log whose timestamps ascend, or else an upper
+    /// bound. During recovery, [`max_time_ms`](Self::max_time_ms) may already include payloads that
+    /// have yet to be replayed.
+    pub(crate) fn last_time_ms(&self) -> u64 {
+        if self.open.is_empty() { self.max_time_ms } else { self.open.max_time_ms() }
+    }
+
     /// Appends a payload of at most [`crate::command::MAX_PAYLOAD_BYTES`] and returns its offset,
     /// or `None` if the log has run out of offsets. A payload with a WAL location gets its own
     /// chunk.

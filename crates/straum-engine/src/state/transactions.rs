@@ -544,7 +544,7 @@ impl State {
     pub(super) fn truncate_aborted_index(&mut self, log: &str, before: Offset) {
         let flushing_epoch = self.flushing_epoch();
         if let Some(index) = self.logs.get_mut(&[log, ABORTED_INDEX_SUFFIX].concat())
-            && index.max_time_ms() < before
+            && index.last_time_ms() < before
         {
             index.truncate(Offset::MAX, flushing_epoch);
         }

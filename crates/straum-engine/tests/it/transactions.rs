@@ -312,6 +312,12 @@ impl TransactionScenario {
                 self.disk.bounds(log).map(|bounds| bounds.last_stable_offset),
                 self.memory.bounds(log).map(|bounds| bounds.last_stable_offset)
             );
+            // An incremental copy relies on a restart never moving a start offset back.
+            let index = format!("{log}\0aborted");
+            assert_eq!(
+                self.disk.bounds(&index).map(|bounds| bounds.start_offset),
+                self.memory.bounds(&index).map(|bounds| bounds.start_offset)
+            );
             let Some(bounds) = self.disk.bounds(log) else { continue };
             let open_in_log = self.uncommitted.values().flatten().filter(|(name, ..)| *name == log);
             let first_open = open_in_log.map(|(_, offset, _)| *offset).min();
