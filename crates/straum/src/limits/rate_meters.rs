@@ -14,7 +14,8 @@ const MAX_METERS: usize = 25_000;
 /// Kafka closes a muted connection.
 const MAX_THROTTLE: Duration = Duration::from_mins(10);
 
-/// How far beyond the end of the debt a turn may be. Clients can abandon their turns.
+/// How far beyond the end of the debt a turn may be, because clients can abandon their turns. Those
+/// that do not fit get a random one.
 const MAX_QUEUE_TIME: Duration = Duration::from_secs(10);
 
 /// The identity and the limit of a meter.
@@ -106,7 +107,10 @@ impl RateMeters {
                 meter.charge(limit, units, now);
                 return Ok(());
             }
-            let turn = meter.next_turn.clamp(now + debt, now + debt + MAX_QUEUE_TIME);
+            let mut turn = meter.next_turn.max(now + debt);
+            if turn > now + debt + MAX_QUEUE_TIME {
+                turn = now + debt + MAX_QUEUE_TIME.mul_f64(fastrand::f64());
+            }
             meter.next_turn = turn + limit.cost(units);
             Err((turn - now).min(MAX_THROTTLE))
         })
@@ -175,7 +179,8 @@ impl Mute {
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::advance;
+    use futures_util::future::join_all;
+    use tokio::time::{advance, sleep};
 
     use super::*;
 
@@ -215,10 +220,33 @@ mod tests {
     async fn rejected_clients_get_consecutive_turns_up_to_a_bound() {
         let meters = RateMeters::default();
         assert_eq!(meters.try_charge_in_turn(LIMIT, 2_000), Ok(()));
-        let turns = [0; 5].map(|_| meters.try_charge_in_turn(LIMIT, 4_000).unwrap_err());
-        assert_eq!(turns, [1, 5, 9, 11, 11].map(seconds));
+        let turn = |_| meters.try_charge_in_turn(LIMIT, 4_000).unwrap_err();
+        assert_eq!([0; 3].map(turn), [1, 5, 9].map(seconds));
+        assert!([0; 100].map(turn).iter().all(|turn| (seconds(1)..=seconds(11)).contains(turn)));
         advance(seconds(1)).await;
         assert_eq!(meters.try_charge_in_turn(LIMIT, 4_000), Ok(()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn distant_clients_are_served_when_the_turns_do_not_fit() {
+        fastrand::seed(1);
+        for (clients, units) in [(8, 5_000), (8, 20_000), (30, 1_000), (100, 1_000)] {
+            let meters = RateMeters::default();
+            let end = Instant::now() + LIMIT.cost(units) * clients * 30;
+            let consume = async |client: u32| {
+                let mut served = 0;
+                while Instant::now() < end {
+                    sleep(Duration::from_millis(2) * (client + 1)).await;
+                    match meters.try_charge_in_turn(LIMIT, units) {
+                        Ok(()) => served += 1,
+                        Err(throttle) => sleep(throttle).await,
+                    }
+                }
+                served
+            };
+            let served = join_all((0..clients).map(consume)).await;
+            assert!(served.iter().all(|count| (10..60).contains(count)), "{served:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]
