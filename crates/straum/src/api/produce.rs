@@ -179,7 +179,7 @@ struct AdmittedBatch {
 pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection> {
     let request: ProduceRequest = call.decode()?;
     let history = Arc::clone(&call.context.producer_history);
-    if history.batches.is_full() {
+    if history.batches.is_full(call.scope.waiting_since) {
         return Err(CloseConnection("too many rejected batches are waiting to be retried".into()));
     }
     let (acks, version) = (request.acks, call.context.version);
@@ -495,7 +495,9 @@ fn admit_batches(
                 Err(_) => None,
             };
             let tracked = producer.map(|producer| {
-                context.producer_history.batches.track(producer, (name, *topic_id), partition)
+                let (batches, topic) =
+                    (&context.producer_history.batches, (name.as_str(), *topic_id));
+                batches.track(producer, topic, partition, context.scope.waiting_since)
             });
             PartitionAppend { partition, tracked, invalid_records, admitted }
         });

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use kafka_protocol::error::ResponseError::{
-    ClusterAuthorizationFailed, InvalidRequest, PolicyViolation, ThrottlingQuotaExceeded,
-    UnknownTopicOrPartition, UnsupportedVersion,
+    ClusterAuthorizationFailed, InvalidRequest, NotEnoughReplicas, PolicyViolation,
+    ThrottlingQuotaExceeded, UnknownTopicOrPartition, UnsupportedVersion,
 };
 use kafka_protocol::messages::alter_client_quotas_request::{EntityData, EntryData, OpData};
 use kafka_protocol::messages::describe_client_quotas_request::ComponentData;
@@ -373,5 +373,22 @@ fn briefly_muted_record_does_not_join_the_next_transaction() {
         producer.send(&mut muted, "t", "committed").await;
         assert_eq!(producer.end_txn(&mut client, true).await, 0);
         assert_eq!(read_committed(&mut client, "t").await, ["committed"]);
+    });
+}
+
+#[test]
+fn batch_that_is_muted_for_long_does_not_overtake_its_rejected_predecessor() {
+    let mut simulation = Simulation::start_balanced(1);
+    let (mut admin, mut muted) = (simulation.client(1), simulation.client(1));
+    simulation.wait_for(async move {
+        assert_eq!(alter(&mut admin, &[("client-id", None)], &[(PRODUCER, Some(1.0))]).await, 0);
+        let records = |sequence| batch((42, 0, sequence), &[(1, None, &"v".repeat(100))]);
+        let rejected = muted.call(&produce_request("t", vec![(0, records(0))]), 9).await;
+        assert!(rejected.throttle_time_ms > 150_000, "{rejected:?}");
+        admin.create_topic("t", 1, &[]).await;
+
+        let second = muted.call(&produce_request("t", vec![(0, records(1))]), 9).await;
+
+        assert_eq!(second.responses[0].partition_responses[0].error_code, NotEnoughReplicas.code());
     });
 }

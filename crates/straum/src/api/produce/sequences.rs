@@ -18,7 +18,9 @@ use straum_engine::ProducerSequence;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-/// How long a rejected batch is expected to be retried (the default of `delivery.timeout.ms`).
+/// How long a rejected batch is expected to be retried (the default of `delivery.timeout.ms`). It is
+/// compared with the time at which a later request may have arrived, because a quota can delay one
+/// for longer.
 const RETRY_WINDOW: Duration = Duration::from_mins(2);
 
 /// The number of tracked producer and partition pairs at which the connection is closed.
@@ -53,10 +55,10 @@ impl UnresolvedBatches {
 
     /// Returns whether too many batches are tracked. At the limit, drops the expired ones and
     /// checks whether at least half remain.
-    pub(super) fn is_full(&self) -> bool {
+    pub(super) fn is_full(&self, arrived_at: Instant) -> bool {
         let mut oldest = self.lock();
         if oldest.len() >= MAX_UNRESOLVED {
-            oldest.retain(|_, (_, since)| since.elapsed() < RETRY_WINDOW);
+            oldest.retain(|_, (_, since)| arrived_at < *since + RETRY_WINDOW);
             return oldest.len() >= MAX_UNRESOLVED / 2;
         }
         false
@@ -77,12 +79,13 @@ impl UnresolvedBatches {
         producer: ProducerSequence,
         topic: (&str, Uuid),
         partition: i32,
+        arrived_at: Instant,
     ) -> TrackedBatch {
         let ProducerSequence { id, epoch, first_sequence } = producer;
         let (key, now) = (self.hasher.hash_one((id, epoch, topic, partition)), Instant::now());
         let mut oldest = self.lock();
         let (sequence, since) = oldest.entry(key).or_insert((first_sequence, now));
-        let follows_unresolved = *sequence < first_sequence && now < *since + RETRY_WINDOW;
+        let follows_unresolved = *sequence < first_sequence && arrived_at < *since + RETRY_WINDOW;
         if !follows_unresolved {
             (*sequence, *since) = (first_sequence, now);
         }
