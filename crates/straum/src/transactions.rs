@@ -293,7 +293,8 @@ pub fn build_timeout_aborts(
         let timeout_ms = u64::from(open.timeout_ms);
         let started_ms = open.started_at_ms.unwrap_or(now_ms);
         let age_ms = now_ms.saturating_sub(started_ms);
-        if started_ms > since.time_ms {
+        let is_in_far_future = started_ms > now_ms + MAX_OVERDUE_MS;
+        if started_ms > since.time_ms && !is_in_far_future {
             return age_ms >= timeout_ms;
         }
         // The transaction started under another coordinator, whose clock may differ.
@@ -326,4 +327,35 @@ fn transaction_producer<'a>(
     open: &TransactionState,
 ) -> TransactionalProducer<'a> {
     TransactionalProducer { transactional_id, producer: open.producer, transaction: open.number }
+}
+
+#[cfg(test)]
+mod tests {
+    use straum_engine::TransactionParticipant;
+
+    use super::*;
+
+    #[test]
+    fn transaction_dated_far_in_the_future_times_out_after_a_restart() {
+        let mut engine = Engine::in_memory();
+        engine.set_time(Now { time_ms: 86_400_000, elapsed_ms: 0 });
+        let init = Command::InitProducer {
+            transactional_id: "a",
+            timeout_ms: 30_000,
+            new_producer_id: 1,
+            expected: None,
+            observed: None,
+        };
+        engine.apply(&init).unwrap();
+        let issuer = transaction_producer("a", &engine.transaction("a").unwrap());
+        let participant = TransactionParticipant::Group("g");
+        engine.apply(&Command::AddToTransaction { issuer, participant }).unwrap();
+
+        let aborts = [29_999, 30_000].map(|ms| {
+            let now = Now { time_ms: ms, elapsed_ms: ms };
+            engine.set_time(now);
+            build_timeout_aborts(&engine, now, "", |_| Some(Now::default())).0.len()
+        });
+        assert_eq!(aborts, [0, 1]);
+    }
 }
