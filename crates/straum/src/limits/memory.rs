@@ -107,8 +107,7 @@ pub enum ReserveError {
 }
 
 /// Counts memory that waiting requests keep alive, but have not reserved. The budget uses one for
-/// replaced versions of topics and group configs: a request does not know what will be replaced
-/// while it waits.
+/// replaced metadata: a request does not know what will be replaced while it waits.
 #[derive(Clone, Debug, Default)]
 pub struct PinnedMemory(Arc<AtomicUsize>);
 

@@ -4,8 +4,10 @@
 //! roll back. Broker liveness is not part of it. Cloning is cheap, and an update copies only what
 //! changes.
 
+use std::hash::BuildHasher;
 use std::sync::{Arc, OnceLock};
 
+use foldhash::quality::FixedState;
 use rpds::{HashTrieMapSync, RedBlackTreeMapSync};
 use straum_engine::{Command, Engine, RegisterVersion, WriteBatch, split_partition_log};
 use uuid::Uuid;
@@ -36,7 +38,7 @@ fn topic_bytes(name_len: usize, partitions: u32, configs_len: usize) -> u64 {
     (640 + name_len + configs_bytes) as u64 + u64::from(partitions) * PARTITION_BYTES
 }
 
-/// Estimates the memory of an ACL binding or a credential in the image, in bytes.
+/// Estimates the memory of an ACL binding, a credential or a quota in the image, in bytes.
 fn entry_bytes(register: &str) -> u64 {
     512 + 3 * register.len() as u64
 }
@@ -80,6 +82,9 @@ pub struct MetadataImage {
     users: ScramUsers,
     revocations_version: RegisterVersion,
     client_quotas: ClientQuotas,
+    /// For each ACL binding, credential and quota, by the hash of its register: accounts for its
+    /// memory once a newer image has replaced it.
+    entry_pins: HashTrieMapSync<u64, OnceLock<PinGuard>>,
     shards: Arc<[ShardOwner; SHARD_COUNT]>,
 }
 
@@ -109,6 +114,7 @@ impl MetadataImage {
             users: ScramUsers::default(),
             revocations_version: 0,
             client_quotas: ClientQuotas::default(),
+            entry_pins: HashTrieMapSync::default(),
             shards: Arc::new([ShardOwner::default(); SHARD_COUNT]),
         });
         for (register, ..) in engine.registers("") {
@@ -130,6 +136,9 @@ impl MetadataImage {
         let stored = engine.register(register);
         let value = stored.map(|(_, value)| value);
         let unreadable = |error: serde_json::Error| UnreadableRegister::new(register, &error);
+        if [ACL_PREFIX, USER_PREFIX, QUOTA_PREFIX].iter().any(|it| register.starts_with(it)) {
+            Arc::make_mut(image).pin_replaced_entry(register, stored.is_some());
+        }
         if let Some(name) = register.strip_prefix(TOPIC_PREFIX) {
             let previous = image.topic(name);
             let decode = |stored| Topic::decode(name, &stored, &image.broker_configs, previous);
@@ -197,6 +206,17 @@ impl MetadataImage {
     fn count_entries(&mut self, register: &str, before: usize, after: usize) {
         self.memory_bytes += after.saturating_sub(before) as u64 * entry_bytes(register);
         self.memory_bytes -= before.saturating_sub(after) as u64 * entry_bytes(register);
+    }
+
+    fn pin_replaced_entry(&mut self, register: &str, has_successor: bool) {
+        let key = FixedState::default().hash_one(register);
+        if let Some(pin) = self.entry_pins.get(&key) {
+            pin.get_or_init(|| self.pinned_memory.track(lossless_cast(entry_bytes(register))));
+        }
+        self.entry_pins.remove_mut(&key);
+        if has_successor {
+            self.entry_pins.insert_mut(key, OnceLock::new());
+        }
     }
 
     /// Returns the cluster version.
@@ -504,6 +524,20 @@ mod tests {
         write(&mut engine, &mut image, &set(BROKER_CONFIGS, br#"{"log.retention.ms":"5"}"#));
         let is_pinned = |image: &MetadataImage| image.group_overrides["g"].pin.get().is_some();
         assert!(is_pinned(&earlier) && !is_pinned(&image));
+    }
+
+    #[test]
+    fn rewritten_quota_counts_as_pinned_while_an_old_image_has_it() {
+        let mut engine = Engine::in_memory();
+        let mut image = load(&engine).unwrap();
+        let register = format!(r#"{QUOTA_PREFIX}{{"user":"default","client_id":null}}"#);
+        let set = set_register(&register, br#"{"producer_byte_rate":1.0}"#).into();
+        write(&mut engine, &mut image, &set);
+        let earlier = Arc::clone(&image);
+        (0..3).for_each(|_| _ = write(&mut engine, &mut image, &set));
+        assert_eq!(image.pinned_memory().bytes() as u64, entry_bytes(&register));
+        drop(earlier);
+        assert_eq!(image.pinned_memory().bytes(), 0);
     }
 
     #[test]
