@@ -14,9 +14,9 @@ const MAX_METERS: usize = 25_000;
 /// Kafka closes a muted connection.
 const MAX_THROTTLE: Duration = Duration::from_mins(10);
 
-/// How far beyond the end of the debt a turn may be, because clients can abandon their turns. Those
-/// that do not fit get a random one.
-const MAX_QUEUE_TIME: Duration = Duration::from_secs(10);
+/// How far beyond the end of the debt a turn may be. Clients that do not fit get a random one. It is
+/// short, because Sarama's heartbeats wait on the muted connection, and its session lasts 10 seconds.
+const MAX_QUEUE_TIME: Duration = Duration::from_secs(2);
 
 /// The identity and the limit of a meter.
 #[derive(Clone, Copy, Debug)]
@@ -220,9 +220,9 @@ mod tests {
     async fn rejected_clients_get_consecutive_turns_up_to_a_bound() {
         let meters = RateMeters::default();
         assert_eq!(meters.try_charge_in_turn(LIMIT, 2_000), Ok(()));
-        let turn = |_| meters.try_charge_in_turn(LIMIT, 4_000).unwrap_err();
-        assert_eq!([0; 3].map(turn), [1, 5, 9].map(seconds));
-        assert!([0; 100].map(turn).iter().all(|turn| (seconds(1)..=seconds(11)).contains(turn)));
+        let turn = |_| meters.try_charge_in_turn(LIMIT, 1_000).unwrap_err();
+        assert_eq!([0; 3].map(turn), [1, 2, 3].map(seconds));
+        assert!([0; 100].map(turn).iter().all(|turn| (seconds(1)..=seconds(3)).contains(turn)));
         advance(seconds(1)).await;
         assert_eq!(meters.try_charge_in_turn(LIMIT, 4_000), Ok(()));
     }
