@@ -128,7 +128,7 @@ function confirmReset({ id, share }, topic, changes, plan) {
   const rows = changes.map(({ partition, from, to, lag }) => [String(partition), from == null ? muted('none') : formatNumber(from), formatNumber(to), formatNumber(lag)])
   openDialog({
     title: `Reset offsets of ${id} in ${topic}?`,
-    content: [element('p', {}, share ? 'The group will deliver all messages from the new offset on, even those that were acknowledged.' : 'The group will skip or repeat the messages in between.'), element('div', { class: 'card scroll' }, table(columns, rows))],
+    content: [element('p', {}, share ? 'The group will deliver all messages from the new offset on, even those that were acknowledged. Dead letters that are still waiting are dropped.' : 'The group will skip or repeat the messages in between.'), element('div', { class: 'card scroll' }, table(columns, rows))],
     submitLabel: 'Reset offsets',
     isDestructive: true,
     submit: async () => {
