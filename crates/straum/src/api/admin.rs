@@ -162,9 +162,10 @@ impl<'a> AdminOperation<'a> {
     /// register, and concurrent ones would fill the memory and the journal's queue, only to conflict.
     async fn wait_for_turn(&self) -> Result<FairLockGuard<'a>, ApiError> {
         let (server, user) = (&self.call.server, self.call.context.client.user_hash());
-        // One request of each user may always wait, so that a flood fails only its own requests.
-        let may_wait = server.limits.memory.check_may_wait().is_ok()
-            || !server.large_admin_write.is_wanted_by(user);
+        // A user's first request has a higher limit, so that a flood fails only its own requests.
+        let memory = &server.limits.memory;
+        let may_wait = memory.check_may_wait().is_ok()
+            || memory.may_wait_with_priority() && !server.large_admin_write.is_wanted_by(user);
         let deadline = if may_wait { self.deadline } else { Instant::now() };
         timeout_at(deadline, server.large_admin_write.lock(user)).await.map_err(|_| {
             (ResponseError::RequestTimedOut, "too many large changes are in progress".into())

@@ -50,7 +50,7 @@ pub struct ServerState {
     pub(super) share_sessions: Arc<ShareSessions>,
     pub(super) share_acquisitions: ProposedAcquisitions,
     /// Held by the admin request whose large write batch is in flight.
-    pub(super) large_admin_write: FairLock,
+    pub large_admin_write: FairLock,
     is_stopping: watch::Sender<bool>,
     has_left: watch::Sender<bool>,
 }

@@ -385,6 +385,11 @@ impl MemoryBudget {
         has_room.then_some(()).ok_or(ReserveError::TooMuchPinned)
     }
 
+    /// Like [`check_may_wait`](Self::check_may_wait), with twice the limit.
+    pub fn may_wait_with_priority(&self) -> bool {
+        self.pinned.bytes() <= self.capacity_bytes / 2
+    }
+
     /// Returns whether any request is waiting for memory.
     pub fn has_waiters(&self) -> bool {
         !self.lock().waiters.is_empty()

@@ -82,9 +82,9 @@ pub struct MetadataImage {
     users: ScramUsers,
     revocations_version: RegisterVersion,
     client_quotas: ClientQuotas,
-    /// For each ACL binding, credential and quota, by the hash of its register: accounts for its
-    /// memory once a newer image has replaced it.
-    entry_pins: HashTrieMapSync<u64, OnceLock<PinGuard>>,
+    /// For each ACL binding, credential and quota, by the hash of its register: its memory in bytes,
+    /// and what accounts for that once a newer image has replaced it.
+    entry_pins: HashTrieMapSync<u64, (usize, OnceLock<PinGuard>)>,
     shards: Arc<[ShardOwner; SHARD_COUNT]>,
 }
 
@@ -137,7 +137,7 @@ impl MetadataImage {
         let value = stored.map(|(_, value)| value);
         let unreadable = |error: serde_json::Error| UnreadableRegister::new(register, &error);
         if [ACL_PREFIX, USER_PREFIX, QUOTA_PREFIX].iter().any(|it| register.starts_with(it)) {
-            Arc::make_mut(image).pin_replaced_entry(register, stored.is_some());
+            Arc::make_mut(image).pin_replaced_entry(register, value);
         }
         if let Some(name) = register.strip_prefix(TOPIC_PREFIX) {
             let previous = image.topic(name);
@@ -208,14 +208,15 @@ impl MetadataImage {
         self.memory_bytes -= before.saturating_sub(after) as u64 * entry_bytes(register);
     }
 
-    fn pin_replaced_entry(&mut self, register: &str, has_successor: bool) {
+    fn pin_replaced_entry(&mut self, register: &str, new_value: Option<&[u8]>) {
         let key = FixedState::default().hash_one(register);
-        if let Some(pin) = self.entry_pins.get(&key) {
-            pin.get_or_init(|| self.pinned_memory.track(lossless_cast(entry_bytes(register))));
+        if let Some((bytes, pin)) = self.entry_pins.get(&key) {
+            pin.get_or_init(|| self.pinned_memory.track(*bytes));
         }
         self.entry_pins.remove_mut(&key);
-        if has_successor {
-            self.entry_pins.insert_mut(key, OnceLock::new());
+        if let Some(value) = new_value {
+            let bytes = lossless_cast(entry_bytes(register) + value.len() as u64);
+            self.entry_pins.insert_mut(key, (bytes, OnceLock::new()));
         }
     }
 
@@ -531,11 +532,15 @@ mod tests {
         let mut engine = Engine::in_memory();
         let mut image = load(&engine).unwrap();
         let register = format!(r#"{QUOTA_PREFIX}{{"user":"default","client_id":null}}"#);
-        let set = set_register(&register, br#"{"producer_byte_rate":1.0}"#).into();
+        let rates = br#"{"producer_byte_rate":1.0}"#;
+        let set = set_register(&register, rates).into();
         write(&mut engine, &mut image, &set);
         let earlier = Arc::clone(&image);
         (0..3).for_each(|_| _ = write(&mut engine, &mut image, &set));
-        assert_eq!(image.pinned_memory().bytes() as u64, entry_bytes(&register));
+        assert_eq!(
+            image.pinned_memory().bytes() as u64,
+            entry_bytes(&register) + rates.len() as u64
+        );
         drop(earlier);
         assert_eq!(image.pinned_memory().bytes(), 0);
     }

@@ -177,7 +177,7 @@ async fn pin_old_topics(server: &Arc<ServerState>) -> Vec<Arc<MetadataImage>> {
 }
 
 #[tokio::test]
-async fn one_large_change_of_each_user_may_wait_however_much_is_pinned() {
+async fn one_large_change_of_each_user_may_wait_until_twice_as_much_is_pinned() {
     let server = small_server();
     let replicas = vec!["0:0"; 5_000].join(",");
     let users = ["User:a", "User:b", "User:c", "User:d"];
@@ -187,12 +187,19 @@ async fn one_large_change_of_each_user_may_wait_however_much_is_pinned() {
     }
     let _held = pin_old_topics(&server).await;
 
-    let errors = join_all(users.map(async |user| {
+    let grow = async |user: &'static str, partitions| {
         let mut client = Client::authenticated_as(&server, user);
-        client.call(&create_partitions(&user[5..], 2), 3).await.results[0].error_code
-    }));
+        let request = create_partitions(&user[5..], partitions).with_timeout_ms(25_000);
+        client.call(&request, 3).await.results[0].error_code
+    };
 
-    assert_eq!(errors.await, [0; 4]);
+    assert_eq!(join_all(users.map(|user| grow(user, 2))).await, [0; 4]);
+
+    let _turn = server.large_admin_write.lock(0).await;
+    let _pinned =
+        server.broker.image().pinned_memory().track(server.limits.memory.capacity_bytes() / 4);
+    let rejected = timeout(Duration::from_secs(20), grow(users[0], 3)).await;
+    assert_eq!(rejected, Ok(ResponseError::RequestTimedOut.code()));
 }
 
 #[tokio::test]
