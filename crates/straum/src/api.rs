@@ -312,6 +312,7 @@ pub async fn dispatch(
         waiting_since: session.busy_since,
         received_at,
         permissions_version: server.broker.permissions_version(),
+        authorized_at: received_at.into(),
         session_expires_at: session.expires_at().filter(|it| received_at < *it && !is_sasl_request),
         memory,
         is_large: false.into(),

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
 
+use kafka_protocol::messages::ApiKey;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
@@ -35,6 +36,10 @@ impl InFlight {
     /// Returns [`CloseConnection`] if no response is possible.
     pub async fn respond(self, server: &Arc<ServerState>) -> ResponseResult {
         let Self { scope, mut response } = self;
+        // All other requests have only waited for earlier ones so far, and are authorized from now on.
+        if scope.api_key != ApiKey::Produce as i16 {
+            scope.restart_grace_period();
+        }
         let while_small = poll_fn(|task| match large_request_runtime(server, &scope) {
             Some(runtime) => Poll::Ready(Err(runtime)),
             None => CURRENT_REQUEST

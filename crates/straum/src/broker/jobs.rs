@@ -5,8 +5,8 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::fmt::{self, Display};
 use std::hash::Hash;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crossbeam_channel::Receiver;
@@ -27,8 +27,8 @@ pub const TIME_SLICE: Duration = Duration::from_millis(1);
 /// A job that takes longer than this is logged.
 const MAX_JOB_TIME: Duration = Duration::from_millis(10);
 
-/// How long a request keeps the permissions with which it arrived, once they may have ended. Its
-/// sender could otherwise keep them at will, by delaying it. No admin request has a longer timeout.
+/// How long a request keeps the permissions with which it was authorized, once they may have ended.
+/// Its sender could otherwise keep them at will, by delaying it. No admin request has a longer timeout.
 const AUTHORIZATION_GRACE_PERIOD: Duration = Duration::from_secs(25);
 
 tokio::task_local! {
@@ -54,6 +54,8 @@ pub struct RequestScope {
     pub received_at: Instant,
     /// The [`MetadataImage::permissions_version`] at that time.
     pub permissions_version: u64,
+    /// The start of its grace period: see [`restart_grace_period`](Self::restart_grace_period).
+    pub authorized_at: Mutex<Instant>,
     /// When the SASL session that admitted the request expires, if ever.
     pub session_expires_at: Option<Instant>,
     /// Whether the request was rejected because its client may have given up on it.
@@ -84,10 +86,20 @@ impl RequestScope {
         self.session_expires_at.is_some_and(|expiry| Instant::now() >= expiry)
     }
 
+    /// Excuses a wait that is part of the protocol, such as a long poll. What the request reads or
+    /// writes afterward must be authorized anew.
+    pub fn restart_grace_period(&self) {
+        *self.lock_authorized_at() = Instant::now();
+    }
+
+    fn lock_authorized_at(&self) -> MutexGuard<'_, Instant> {
+        self.authorized_at.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Returns whether the request is too old for permissions that may have ended since it arrived.
     pub(super) fn has_stale_authorization(&self, image: &MetadataImage) -> bool {
         (self.permissions_version != image.permissions_version() || self.has_session_expired())
-            && self.received_at.elapsed() > AUTHORIZATION_GRACE_PERIOD
+            && self.lock_authorized_at().elapsed() > AUTHORIZATION_GRACE_PERIOD
     }
 }
 
@@ -349,6 +361,7 @@ mod tests {
             waiting_since: Instant::now(),
             received_at: Instant::now(),
             permissions_version: 0,
+            authorized_at: Instant::now().into(),
             session_expires_at: None,
             memory,
             is_large: false.into(),
@@ -385,7 +398,7 @@ mod tests {
         let (handle, _exit) = BrokerHandle::start(broker, Metrics::default()).unwrap();
         let run = async |age, permissions_version, session_expires_at| {
             let request = RequestScope {
-                received_at: Instant::now() - age,
+                authorized_at: Mutex::new(Instant::now() - age),
                 permissions_version,
                 session_expires_at,
                 ..Arc::into_inner(connection("a")).unwrap()

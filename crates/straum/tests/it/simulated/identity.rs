@@ -1,8 +1,10 @@
 //! Brokers that disagree with their cluster: about its name, its configs, or who has an address.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use kafka_protocol::messages::DescribeConfigsRequest;
 use kafka_protocol::messages::create_acls_request::AclCreation;
 use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
@@ -12,8 +14,8 @@ use straum::broker::{Broker, BrokerOptions};
 use straum::metadata::acls::AclOptions;
 
 use super::Simulation;
-use super::requests::{create_topic, delete_topic};
-use crate::common::{fetch_request, str_bytes};
+use super::requests::{create_topic, delete_topic, join_group};
+use crate::common::{encode_frame, fetch_request, produce_request, str_bytes};
 use crate::configs::{BROKER, alter_config_request};
 
 fn empty_simulation() -> Simulation {
@@ -195,22 +197,69 @@ fn grant_to_bob() -> CreateAclsRequest {
     CreateAclsRequest::default().with_creations(vec![grant])
 }
 
-#[test]
-fn old_request_fails_only_if_acls_have_changed_since_it_arrived() {
+/// Starts a broker that enforces ACLs, with a topic `u` that everyone may use.
+fn simulation_with_acls() -> Simulation {
     let mut simulation = empty_simulation();
     let acl_options = AclOptions { allows_if_no_acl_found: true, ..AclOptions::default() };
     let options = BrokerOptions { enforce_acls: true, acl_options, ..BrokerOptions::default() };
     start(&mut simulation, 1, &[1], options);
+    simulation.advance(Duration::from_secs(10));
     simulation.call(1, create_topic("u", 1), 7);
-    let long_poll = fetch_request("u", &[0], 0).with_min_bytes(1).with_max_wait_ms(40_000);
+    simulation
+}
 
-    let (mut client, request) = (simulation.client(1), long_poll.clone());
-    let response = simulation.runtime.spawn(async move { client.try_call(&request, 12).await });
+#[test]
+fn delayed_request_fails_only_if_acls_have_changed_since_it_arrived() {
+    for changes_acls in [false, true] {
+        let mut simulation = simulation_with_acls();
+        let memory = Arc::clone(&simulation.server(1).limits.memory);
+        let hog = memory.open_account("hog".into(), 1).empty_reservation();
+        hog.resize(memory.capacity_bytes() - 400_000);
+        let (mut client, request) =
+            (simulation.client(1), produce_request("u", vec![(0, Bytes::new()); 1_000]));
+        let response = simulation.runtime.spawn(async move { client.try_call(&request, 9).await });
+        simulation.advance(Duration::from_secs(26));
+        assert!(!response.is_finished());
+        if changes_acls {
+            simulation.call(1, grant_to_bob(), 2);
+        }
+
+        drop(hog);
+
+        assert_eq!(simulation.wait_for(response).unwrap().is_none(), changes_acls);
+    }
+}
+
+#[test]
+fn long_poll_and_request_behind_it_outlast_a_change_of_acls() {
+    let mut simulation = simulation_with_acls();
+    let mut client = simulation.client(1);
+    let responses = simulation.runtime.spawn(async move {
+        let long_poll = fetch_request("u", &[0], 0).with_min_bytes(1).with_max_wait_ms(40_000);
+        client.send(&encode_frame(&long_poll, 12, 1)).await;
+        client.send(&encode_frame(&fetch_request("u", &[0], 0), 12, 2)).await;
+        [client.receive().await.is_some(), client.receive().await.is_some()]
+    });
     simulation.advance(Duration::from_secs(1));
+
     simulation.call(1, grant_to_bob(), 2);
 
-    assert_eq!(simulation.wait_for(response).unwrap(), None);
-    assert!(simulation.call(1, long_poll, 12).is_some());
+    assert_eq!(simulation.wait_for(responses).unwrap(), [true; 2]);
+}
+
+#[test]
+fn long_rebalance_outlasts_a_change_of_acls() {
+    let mut simulation = simulation_with_acls();
+    let join = join_group("g").with_session_timeout_ms(40_000).with_rebalance_timeout_ms(40_000);
+    assert_eq!(simulation.call(1, join.clone(), 3).unwrap().error_code, 0);
+    let mut client = simulation.client(1);
+    let joined = simulation.runtime.spawn(async move { client.call(&join, 3).await });
+    simulation.advance(Duration::from_secs(26));
+    assert!(!joined.is_finished());
+
+    simulation.call(1, grant_to_bob(), 2);
+
+    assert_eq!(simulation.wait_for(joined).unwrap().error_code, 0);
 }
 
 #[test]
