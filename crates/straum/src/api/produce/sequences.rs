@@ -6,7 +6,7 @@
 //! A connection therefore tracks each producer's oldest unresolved batch: one that is in flight or
 //! waiting to be retried. Later batches are marked as having a predecessor in their
 //! [`Append`](straum_engine::Append), and the engine rejects them until it knows the producer. This
-//! covers every cause of rejection, including those decided only at apply time.
+//! covers every retriable error, including those decided only at apply time.
 
 use std::hash::BuildHasher;
 use std::sync::{Mutex, MutexGuard, PoisonError};
