@@ -106,7 +106,7 @@ fn check_storage(
     match (durability.warning(), durability.standbys) {
         (Some(warning), _) => writeln!(out, "{} {warning}", if is_usable { '!' } else { '✗' }),
         (None, Some(count)) => {
-            writeln!(out, "✓ commits wait for {names} (connected standbys: {count})")
+            writeln!(out, "✓ commits wait for {names} (synchronous standbys: {count})")
         }
         (None, None) => {
             writeln!(out, "✓ commits wait for {names} (grant pg_monitor to see the standbys)")

@@ -15,7 +15,8 @@ use super::tls::TlsClient;
 const CLIENT_ID: &str = "straum";
 
 const WRONG_PROTOCOL_HINT: &str = "If the listener uses TLS, pass --tls, or set security.protocol \
-    to SSL or SASL_SSL. Otherwise check that this is a Kafka broker's port, and read its log";
+    to SSL or SASL_SSL. Otherwise read the broker's log: it may have lost its storage, or this may \
+    not be its Kafka port";
 
 const CLIENT_CERTIFICATE_HINT: &str = "The broker may require a client certificate, or may have \
     rejected this one or its subject. Its log says why";

@@ -241,7 +241,7 @@ const MAX_INHERITED_VALUE_BYTES: usize = 64;
 pub enum ConfigError {
     /// No config has this name.
     #[error(
-        "unknown configuration {0}; `straum topic describe --all` and `straum cluster config --all` list the valid names"
+        "unknown configuration {0}; `straum topic describe TOPIC --all` and `straum cluster config --all` list the valid names"
     )]
     Unknown(String),
     /// No group config has this name.

@@ -25,8 +25,8 @@ pub enum LocationError {
     NoCluster,
     /// A `--store` location holds this file of a standalone broker.
     #[error(
-        "it holds the files of a data directory, such as {0}, which --store cannot read; use \
-         --data-dir, or copy the data directory to an empty location with \
+        "it holds the files of a data directory, such as {0}, which --store cannot read; name it by its \
+         path (for `straum serve`, with --data-dir), or copy it to an empty location with \
          `straum storage copy FROM TO`"
     )]
     DataDirectory(String),

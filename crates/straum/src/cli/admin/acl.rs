@@ -39,11 +39,11 @@ pub enum AclAction {
     Create {
         #[command(flatten)]
         selection: Selection,
-        /// Instead of --operation: the operations that a consumer needs on --topic and --group.
+        /// Instead of --operation: read, on --topic and --group.
         #[arg(long, conflicts_with_all = ["operation", "deny", "cluster"])]
         consumer: bool,
-        /// Instead of --operation: the operations that a producer needs on --topic and
-        /// --transactional-id.
+        /// Instead of --operation: write, on --topic and --transactional-id. It does not allow creating
+        /// the topic.
         #[arg(long, conflicts_with_all = ["operation", "deny", "cluster"])]
         producer: bool,
     },
