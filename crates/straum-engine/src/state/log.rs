@@ -123,7 +123,10 @@ impl Log {
     /// bound. During recovery, [`max_time_ms`](Self::max_time_ms) may already include payloads that
     /// have yet to be replayed.
     pub(crate) fn last_time_ms(&self) -> u64 {
-        if self.open.is_empty() { self.max_time_ms } else { self.open.max_time_ms() }
+        match self.open.max_time_ms() {
+            0 => self.max_time_ms, // The chunk is empty, or has only a repair's placeholders.
+            time_ms => time_ms,
+        }
     }
 
     /// Appends a payload of at most [`crate::command::MAX_PAYLOAD_BYTES`] and returns its offset,
