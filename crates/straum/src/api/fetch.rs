@@ -259,11 +259,15 @@ async fn plan_next(
             call.server.broker.read_applied(|broker| plan.plan_partitions(broker, broker.image()));
         return Ok(planned.await?);
     }
-    let image = call.fresh_image().await?; // The published image is durable.
+    // The published image is durable. A job that waits must not keep it alive once it is replaced.
+    let published = Arc::downgrade(&call.fresh_image().await?);
     let planned = call.server.broker.read_local(move |broker| {
-        let mut plan = plan.plan_partitions(broker, &image);
+        let published = published.upgrade();
+        let mut plan = plan.plan_partitions(broker, published.as_deref().unwrap_or(broker.image()));
         // The job may have waited long, and then found records produced after a revocation.
-        plan.is_unconfirmed |= broker.image().permissions_version() != image.permissions_version();
+        plan.is_unconfirmed |= published.is_none_or(|image| {
+            image.permissions_version() != broker.image().permissions_version()
+        });
         plan
     });
     Ok(planned.await?)

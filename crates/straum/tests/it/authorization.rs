@@ -399,6 +399,27 @@ async fn long_delete_records_spares_what_is_produced_after_a_revocation() {
 }
 
 #[tokio::test]
+async fn fetch_that_waits_for_the_broker_thread_keeps_no_image_alive() {
+    let server = server_with_acls();
+    let mut admin = Client::authenticated_as(&server, ADMIN);
+    admin.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    let (start, started) = tokio::sync::oneshot::channel();
+    let _blocker = server.broker.read_local(move |_| (start.send(()), released.recv()));
+    started.await.unwrap();
+    let holders = || Arc::strong_count(&server.broker.image());
+    let before = holders();
+
+    let ((error_code, ..), ()) = tokio::join!(admin.fetch("t", 0), async {
+        sleep(Duration::from_millis(50)).await; // A slower request only weakens the test.
+        assert!(holders() <= before);
+        drop(release);
+    });
+
+    assert_eq!(error_code, 0);
+}
+
+#[tokio::test]
 async fn fetch_that_has_waited_for_the_broker_thread_is_authorized_again() {
     let server = server_with_acls();
     let (mut admin, mut eve) =
