@@ -303,6 +303,7 @@ pub async fn dispatch(
     };
     let is_sasl_request =
         [ApiKey::SaslHandshake as i16, ApiKey::SaslAuthenticate as i16].contains(&api_key);
+    let needs_permissions = !is_sasl_request && api_key != peer_connections::PEER_API_KEY;
     let received_at = Instant::now();
     let scope = Arc::new(RequestScope {
         api_key,
@@ -311,7 +312,7 @@ pub async fn dispatch(
         connection: session.connection,
         waiting_since: session.busy_since,
         received_at,
-        permissions_version: server.broker.permissions_version(),
+        permissions_version: needs_permissions.then(|| server.broker.permissions_version()),
         authorized_at: received_at.into(),
         session_expires_at: session.expires_at().filter(|it| received_at < *it && !is_sasl_request),
         memory,

@@ -52,8 +52,9 @@ pub struct RequestScope {
     pub waiting_since: Instant,
     /// When the request had been read completely.
     pub received_at: Instant,
-    /// The [`MetadataImage::permissions_version`] at that time.
-    pub permissions_version: u64,
+    /// The [`MetadataImage::permissions_version`] at that time, unless the request needs no
+    /// permissions.
+    pub permissions_version: Option<u64>,
     /// The start of its grace period: see [`restart_grace_period`](Self::restart_grace_period).
     pub authorized_at: Mutex<Instant>,
     /// When the SASL session that admitted the request expires, if ever.
@@ -98,7 +99,9 @@ impl RequestScope {
 
     /// Returns whether the request is too old for permissions that may have ended since it arrived.
     pub(super) fn has_stale_authorization(&self, image: &MetadataImage) -> bool {
-        (self.permissions_version != image.permissions_version() || self.has_session_expired())
+        let has_changed =
+            self.permissions_version.is_some_and(|it| it != image.permissions_version());
+        (has_changed || self.has_session_expired())
             && self.lock_authorized_at().elapsed() > AUTHORIZATION_GRACE_PERIOD
     }
 }
@@ -360,7 +363,7 @@ mod tests {
             connection: ConnectionId::generate(),
             waiting_since: Instant::now(),
             received_at: Instant::now(),
-            permissions_version: 0,
+            permissions_version: None,
             authorized_at: Instant::now().into(),
             session_expires_at: None,
             memory,
@@ -399,7 +402,7 @@ mod tests {
         let run = async |age, permissions_version, session_expires_at| {
             let request = RequestScope {
                 authorized_at: Mutex::new(Instant::now() - age),
-                permissions_version,
+                permissions_version: Some(permissions_version),
                 session_expires_at,
                 ..Arc::into_inner(connection("a")).unwrap()
             };
