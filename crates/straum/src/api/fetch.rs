@@ -240,7 +240,8 @@ async fn wait_for_records(
     memory.resize(memory.bytes() - unused_bytes);
     let blocked = memory.account().blocked(BlockedOn::LongPoll);
     let may_wait = tokio::select! {
-        woken = timeout_at(deadline, delayed.wait()) => woken.is_ok(),
+        // One that was woken while it was planned does not time out.
+        _ = timeout_at(deadline, delayed.wait()) => Instant::now() < deadline,
         () = memory.account().interrupted() => false,
         () = call.server.wait_for_shutdown() => false,
     };

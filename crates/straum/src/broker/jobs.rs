@@ -88,7 +88,7 @@ impl RequestScope {
     }
 
     /// Excuses a wait that is part of the protocol, such as a long poll. What the request reads or
-    /// writes afterward must be authorized anew.
+    /// writes afterward must be authorized again.
     pub fn restart_grace_period(&self) {
         *self.lock_authorized_at() = Instant::now();
     }
