@@ -104,7 +104,7 @@ use crate::api::server::ServerState;
 use crate::api::session::Session;
 use crate::audit::MissingPermissions;
 use crate::auth::authorizer::RequiredPermissions;
-use crate::broker::jobs::{CURRENT_REQUEST, RequestScope};
+use crate::broker::jobs::{CURRENT_REQUEST, RequestAuthorization, RequestScope};
 use crate::cluster::peer_connections;
 use crate::limits::memory::Reservation;
 use crate::metadata::acl_binding::Operation::{
@@ -305,6 +305,11 @@ pub async fn dispatch(
         [ApiKey::SaslHandshake as i16, ApiKey::SaslAuthenticate as i16].contains(&api_key);
     let needs_permissions = !is_sasl_request && api_key != peer_connections::PEER_API_KEY;
     let received_at = Instant::now();
+    let authorization = RequestAuthorization {
+        permissions_version: needs_permissions.then(|| server.broker.permissions_version()),
+        session_expires_at: session.expires_at().filter(|it| received_at < *it && !is_sasl_request),
+        authorized_at: received_at.into(),
+    };
     let scope = Arc::new(RequestScope {
         api_key,
         client: Arc::clone(&session.client),
@@ -312,9 +317,7 @@ pub async fn dispatch(
         connection: session.connection,
         waiting_since: session.busy_since,
         received_at,
-        permissions_version: needs_permissions.then(|| server.broker.permissions_version()),
-        authorized_at: received_at.into(),
-        session_expires_at: session.expires_at().filter(|it| received_at < *it && !is_sasl_request),
+        authorization,
         memory,
         is_large: false.into(),
         is_late: false.into(),

@@ -558,7 +558,7 @@ impl ApiCall {
                 () = server.wait_for_shutdown() => return Ok(None),
             };
             drop(blocked);
-            scope.restart_grace_period();
+            scope.authorization.restart_grace_period();
             let Ok(response) = response.map(|it| Q::for_version(it, version)) else { return moved };
             // The rebalance has completed only in memory. Respond once its write is applied, and
             // only if the shard was not unloaded or reloaded in the meantime.

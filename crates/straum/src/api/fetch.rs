@@ -246,7 +246,7 @@ async fn wait_for_records(
         () = call.server.wait_for_shutdown() => false,
     };
     drop(blocked);
-    call.scope.restart_grace_period();
+    call.scope.authorization.restart_grace_period();
     call.reserve(unused_bytes).await.map(|()| may_wait)
 }
 

@@ -38,7 +38,7 @@ impl InFlight {
         let Self { scope, mut response } = self;
         // All other requests have only waited for earlier ones so far, and are authorized from now on.
         if scope.api_key != ApiKey::Produce as i16 {
-            scope.restart_grace_period();
+            scope.authorization.restart_grace_period();
         }
         let while_small = poll_fn(|task| match large_request_runtime(server, &scope) {
             Some(runtime) => Poll::Ready(Err(runtime)),

@@ -459,7 +459,7 @@ impl<'a> Exchange<'a> {
                 () = account.interrupted() => false,
                 () = call.server.wait_for_shutdown() => false,
             };
-            call.scope.restart_grace_period();
+            call.scope.authorization.restart_grace_period();
             if !is_woken || Instant::now() >= deadline {
                 return Ok(());
             }

@@ -193,7 +193,7 @@ impl BrokerHandle {
         let (sender, result) = oneshot::channel();
         let sender = ResultSender { sender, request: RequestScope::current() };
         let work = move |broker: &mut Broker| match &sender.request {
-            Some(request) if request.has_stale_authorization(&broker.image) => {
+            Some(request) if request.authorization.is_stale(&broker.image) => {
                 sender.sender.send(Err(BrokerError::StaleAuthorization)).ok();
             }
             _ => job(broker, sender),

@@ -52,13 +52,8 @@ pub struct RequestScope {
     pub waiting_since: Instant,
     /// When the request had been read completely.
     pub received_at: Instant,
-    /// The [`MetadataImage::permissions_version`] at that time, unless the request needs no
-    /// permissions.
-    pub permissions_version: Option<u64>,
-    /// The start of its grace period: see [`restart_grace_period`](Self::restart_grace_period).
-    pub authorized_at: Mutex<Instant>,
-    /// When the SASL session that admitted the request expires, if ever.
-    pub session_expires_at: Option<Instant>,
+    /// How long its permissions last.
+    pub authorization: RequestAuthorization,
     /// Whether the request was rejected because its client may have given up on it.
     pub is_late: AtomicBool,
     /// The memory for everything that the request reads, builds or writes.
@@ -81,7 +76,20 @@ impl RequestScope {
         self.is_late.fetch_or(condition, Ordering::Relaxed);
         condition
     }
+}
 
+/// Decides when a delayed request loses the permissions with which it arrived.
+#[derive(Debug)]
+pub struct RequestAuthorization {
+    /// The [`MetadataImage::permissions_version`] at arrival, unless the request needs no permissions.
+    pub permissions_version: Option<u64>,
+    /// When the SASL session that admitted the request expires, if ever.
+    pub session_expires_at: Option<Instant>,
+    /// The start of the grace period: see [`restart_grace_period`](Self::restart_grace_period).
+    pub authorized_at: Mutex<Instant>,
+}
+
+impl RequestAuthorization {
     /// Returns whether the SASL session that admitted the request has expired.
     pub fn has_session_expired(&self) -> bool {
         self.session_expires_at.is_some_and(|expiry| Instant::now() >= expiry)
@@ -98,7 +106,7 @@ impl RequestScope {
     }
 
     /// Returns whether the request is too old for permissions that may have ended since it arrived.
-    pub(super) fn has_stale_authorization(&self, image: &MetadataImage) -> bool {
+    pub(super) fn is_stale(&self, image: &MetadataImage) -> bool {
         let has_changed =
             self.permissions_version.is_some_and(|it| it != image.permissions_version());
         (has_changed || self.has_session_expired())
@@ -363,9 +371,11 @@ mod tests {
             connection: ConnectionId::generate(),
             waiting_since: Instant::now(),
             received_at: Instant::now(),
-            permissions_version: None,
-            authorized_at: Instant::now().into(),
-            session_expires_at: None,
+            authorization: RequestAuthorization {
+                permissions_version: None,
+                session_expires_at: None,
+                authorized_at: Instant::now().into(),
+            },
             memory,
             is_large: false.into(),
             is_late: false.into(),
@@ -400,12 +410,13 @@ mod tests {
         let current = broker.image().permissions_version();
         let (handle, _exit) = BrokerHandle::start(broker, Metrics::default()).unwrap();
         let run = async |age, permissions_version, session_expires_at| {
-            let request = RequestScope {
-                authorized_at: Mutex::new(Instant::now() - age),
+            let authorization = RequestAuthorization {
                 permissions_version: Some(permissions_version),
                 session_expires_at,
-                ..Arc::into_inner(connection("a")).unwrap()
+                authorized_at: Mutex::new(Instant::now() - age),
             };
+            let request =
+                RequestScope { authorization, ..Arc::into_inner(connection("a")).unwrap() };
             CURRENT_REQUEST.sync_scope(Arc::new(request), || handle.read_local(|_| ())).await
         };
         let (old, now) = (2 * AUTHORIZATION_GRACE_PERIOD, Instant::now());

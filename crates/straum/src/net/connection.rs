@@ -534,7 +534,7 @@ async fn write_responses(
             break;
         };
         let PendingRequest { request, completed } = *next;
-        if request.scope.has_session_expired() {
+        if request.scope.authorization.has_session_expired() {
             return Err(ConnectionError::Revoked); // An expired session's request must not start.
         }
         let scope = Arc::clone(&request.scope);
