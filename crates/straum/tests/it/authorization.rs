@@ -70,6 +70,15 @@ async fn create_acls(admin: &mut Client, acls: Vec<AclCreation>) {
     assert!(created.results.iter().all(|result| result.error_code == 0), "{created:?}");
 }
 
+pub(crate) fn allow_request(
+    principal: &str,
+    operation: Operation,
+    resource: (ResourceType, PatternType, &str),
+) -> CreateAclsRequest {
+    let binding = acl(Permission::Allow, principal, operation, resource);
+    CreateAclsRequest::default().with_creations(vec![binding])
+}
+
 pub(crate) async fn allow(
     admin: &mut Client,
     principal: &str,

@@ -2,6 +2,7 @@
 //! Brokers start, stop, pause and lose object storage. They communicate only through the journal.
 
 mod admin;
+mod authorization;
 pub(crate) mod database;
 mod history;
 mod identity;

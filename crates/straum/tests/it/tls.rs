@@ -10,8 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kafka_protocol::error::ResponseError::TopicAuthorizationFailed;
-use kafka_protocol::messages::create_acls_request::AclCreation;
-use kafka_protocol::messages::{ApiVersionsRequest, CreateAclsRequest, MetadataRequest};
+use kafka_protocol::messages::{ApiVersionsRequest, MetadataRequest};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, IsCa, KeyPair,
     PKCS_ECDSA_P256_SHA256,
@@ -20,6 +19,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use straum::api::server::ServerState;
+use straum::metadata::acl_binding::Operation;
 use straum::metadata::security_protocol::SecurityProtocol;
 use straum::metrics::Metrics;
 use straum::net::listener::{ListenerConfig, accept_connections};
@@ -33,6 +33,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::authentication::can_send_requests;
+use crate::authorization::{allow_request, topic_resource};
 use crate::common::{Client, batch, in_memory_server};
 use crate::process::{BrokerProcess, free_port, serve_command};
 
@@ -272,14 +273,7 @@ async fn listeners_apply_their_client_auth_and_the_principal_mapping() {
     let mut alice = connect(required, Some("Alice")).await;
     let metadata = alice.call(&MetadataRequest::default(), 12).await;
     assert_eq!((metadata.brokers[0].node_id.0, &*metadata.brokers[0].host), (0, "localhost"));
-    let only_bob_may_write = AclCreation::default()
-        .with_resource_type(2)
-        .with_resource_name("closed".into())
-        .with_principal("User:bob".into())
-        .with_host("*".into())
-        .with_operation(4)
-        .with_permission_type(3);
-    alice.call(&CreateAclsRequest::default().with_creations(vec![only_bob_may_write]), 3).await;
+    alice.call(&allow_request("User:bob", Operation::Write, topic_resource("closed")), 3).await;
     let records = || batch((-1, -1, -1), &[(1, None, "x")]);
     assert_eq!(alice.produce("closed", records()).await.error_code, 0);
 

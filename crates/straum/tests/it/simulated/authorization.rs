@@ -1,0 +1,110 @@
+//! Requests that are delayed while the ACLs change.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
+use kafka_protocol::messages::{CreateAclsRequest, DeleteAclsRequest};
+use straum::broker::BrokerOptions;
+use straum::metadata::acl_binding::Operation;
+use straum::metadata::acls::AclOptions;
+
+use super::Simulation;
+use super::requests::{create_topic, join_group};
+use crate::authorization::{allow_request, topic_resource};
+use crate::common::{encode_frame, fetch_request, produce_request};
+
+fn grant_to_bob() -> CreateAclsRequest {
+    allow_request("User:bob", Operation::Read, topic_resource("t"))
+}
+
+/// Starts brokers that enforce ACLs, with a topic `u` that everyone may use.
+fn simulation_with_acls(ports: &[u16]) -> Simulation {
+    let mut simulation = Simulation::new(0);
+    for port in ports {
+        let acl_options = AclOptions { allows_if_no_acl_found: true, ..AclOptions::default() };
+        let options = BrokerOptions { enforce_acls: true, acl_options, ..BrokerOptions::default() };
+        simulation.start_broker_with(*port, &[*port], options);
+        simulation.advance(Duration::from_secs(1));
+    }
+    simulation.advance(Duration::from_secs(10));
+    simulation.call(1, create_topic("u", 1), 7);
+    simulation
+}
+
+#[test]
+fn delayed_request_fails_only_if_acls_have_changed_since_it_arrived() {
+    for changes_acls in [false, true] {
+        let mut simulation = simulation_with_acls(&[1]);
+        let memory = Arc::clone(&simulation.server(1).limits.memory);
+        let hog = memory.open_account("hog".into(), 1).empty_reservation();
+        hog.resize(memory.capacity_bytes() - 400_000);
+        let (mut client, request) =
+            (simulation.client(1), produce_request("u", vec![(0, Bytes::new()); 1_000]));
+        let response = simulation.runtime.spawn(async move { client.try_call(&request, 9).await });
+        simulation.advance(Duration::from_secs(26));
+        assert!(!response.is_finished());
+        if changes_acls {
+            simulation.call(1, grant_to_bob(), 2);
+        }
+
+        drop(hog);
+
+        assert_eq!(simulation.wait_for(response).unwrap().is_none(), changes_acls);
+    }
+}
+
+#[test]
+fn long_poll_and_request_behind_it_outlast_a_change_of_acls() {
+    let mut simulation = simulation_with_acls(&[1]);
+    let mut client = simulation.client(1);
+    let responses = simulation.runtime.spawn(async move {
+        let long_poll = fetch_request("u", &[0], 0).with_min_bytes(1).with_max_wait_ms(40_000);
+        client.send(&encode_frame(&long_poll, 12, 1)).await;
+        client.send(&encode_frame(&fetch_request("u", &[0], 0), 12, 2)).await;
+        [client.receive().await.is_some(), client.receive().await.is_some()]
+    });
+    simulation.advance(Duration::from_secs(1));
+
+    simulation.call(1, grant_to_bob(), 2);
+
+    assert_eq!(simulation.wait_for(responses).unwrap(), [true; 2]);
+}
+
+#[test]
+fn long_rebalance_outlasts_a_change_of_acls() {
+    let mut simulation = simulation_with_acls(&[1]);
+    let join = join_group("g").with_session_timeout_ms(40_000).with_rebalance_timeout_ms(40_000);
+    assert_eq!(simulation.call(1, join.clone(), 3).unwrap().error_code, 0);
+    let mut client = simulation.client(1);
+    let joined = simulation.runtime.spawn(async move { client.call(&join, 3).await });
+    simulation.advance(Duration::from_secs(26));
+    assert!(!joined.is_finished());
+
+    simulation.call(1, grant_to_bob(), 2);
+
+    assert_eq!(simulation.wait_for(joined).unwrap().error_code, 0);
+}
+
+#[test]
+fn write_that_outlasts_an_outage_does_not_undo_a_deletion_of_acls() {
+    let mut simulation = simulation_with_acls(&[1, 2]);
+    let grant = grant_to_bob();
+    let any = DeleteAclsFilter::default()
+        .with_resource_type_filter(1)
+        .with_resource_name_filter(None)
+        .with_principal_filter(None)
+        .with_host_filter(None)
+        .with_operation(1)
+        .with_permission_type(1);
+    simulation.set_store_read_only(1, true);
+    simulation.call(1, grant.clone(), 2);
+    simulation.call(2, DeleteAclsRequest::default().with_filters(vec![any]), 2);
+
+    simulation.set_store_read_only(1, false);
+    simulation.advance(Duration::from_secs(20));
+
+    assert_eq!(simulation.read_broker_state(2, |it| it.engine().registers("acl/").count()), 0);
+    assert_eq!(simulation.call(1, grant, 2).unwrap().results[0].error_code, 0);
+}
