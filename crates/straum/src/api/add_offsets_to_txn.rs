@@ -19,6 +19,7 @@ pub(crate) async fn handle(
     if let Err(error) = permission.and_then(|()| authorizer.authorize_group(&request.group_id)) {
         return Ok(AddOffsetsToTxnResponse::default().with_error_code(error.code()));
     }
+    drop(image); // The write may wait long.
     let history = Arc::clone(&call.context.producer_history);
     let added = propose_transaction_write(&call, call.context.version >= 2, move |broker| {
         let transactional_id = &request.transactional_id;

@@ -37,6 +37,8 @@ pub(crate) async fn handle(
                 .map(|index| resolve_log(&topic.name, *index).map(str::to_owned)),
         );
     }
+    drop(image); // The write may wait long.
+    let errors: Vec<_> = logs.iter().map(|log| log.as_ref().err().copied()).collect();
     let added = match logs.into_iter().collect::<Result<BTreeSet<String>, _>>() {
         Err(_) => Err(ResponseError::OperationNotAttempted),
         Ok(logs) if repeats_long_ids(transactional_id.len(), logs.len()) => {
@@ -64,13 +66,12 @@ pub(crate) async fn handle(
             added.await?
         }
     };
+    let mut results = errors.into_iter().map(|error| error.map_or(added, Err));
     let topics = topics.into_iter().map(|topic| {
-        let partitions = topic.partitions.iter().map(|partition| {
+        let partitions = topic.partitions.iter().zip(&mut results).map(|(partition, result)| {
             AddPartitionsToTxnPartitionResult::default()
                 .with_partition_index(*partition)
-                .with_partition_error_code(to_error_code(
-                    &resolve_log(&topic.name, *partition).and(added),
-                ))
+                .with_partition_error_code(to_error_code(&result))
         });
         AddPartitionsToTxnTopicResult::default()
             .with_results_by_partition(partitions.collect())

@@ -599,6 +599,7 @@ impl ApiCall {
             || request
                 .partitions()
                 .any(|(topic, index)| authorizer.log_name(topic, index).is_err());
+        drop(image); // The job may wait long.
         loop {
             if needs_barrier {
                 self.coordinator_barrier().await?;

@@ -24,6 +24,7 @@ pub(crate) async fn handle(
     {
         return Ok(response.with_error_code(error.code()));
     }
+    drop(image); // The write may wait long.
     let bumps_epoch = call.context.version >= FIRST_VERSION_WITH_EPOCH_BUMP;
     let context = call.context.clone();
     let ended = propose_transaction_write(&call, call.context.version >= 2, move |broker| {

@@ -30,6 +30,7 @@ pub(crate) async fn handle(
             call.context.producer_history.transactions.forget(&id);
             match validate_request(&call, &image, &id, &request) {
                 Ok((timeout_ms, expected)) => {
+                    drop(image); // The write may wait long.
                     let build = move |broker: &_| {
                         transactions::build_init_producer(broker, &id, timeout_ms, expected)
                     };

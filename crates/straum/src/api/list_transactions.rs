@@ -37,7 +37,8 @@ pub(crate) async fn handle(
     request: ListTransactionsRequest,
 ) -> Result<ListTransactionsResponse, CloseConnection> {
     call.expect_elements(usize::MAX);
-    let (image, response) = (call.read_barrier().await?, ListTransactionsResponse::default());
+    call.read_barrier().await?;
+    let response = ListTransactionsResponse::default();
     let pattern = request.transactional_id_pattern.as_deref().filter(|pattern| !pattern.is_empty());
     call.reserve(pattern.map_or(0, |_| PATTERN_BYTES)).await?;
     let Ok(mut matcher) = pattern.map(Matcher::new).transpose() else {
@@ -56,7 +57,6 @@ pub(crate) async fn handle(
         });
         page.map_err(CloseConnection::from)
     };
-    let authorizer = call.context.authorizer(&image);
     let mut is_too_expensive = false;
     let is_listed = |id: &str, transaction: &Option<straum_engine::TransactionState>| {
         let Some(transaction) = transaction else { return false };
@@ -67,7 +67,7 @@ pub(crate) async fn handle(
             && (producers.is_empty()
                 || producers.contains(&producer_to_wire(transaction.producer).0))
             && (request.duration_filter < 0 || age_ms > request.duration_filter)
-            && authorizer.authorize_transactional_id(id).is_ok()
+            && call.context.authorizer(&broker.image()).authorize_transactional_id(id).is_ok()
             && matcher.as_mut().is_none_or(|matcher| {
                 let is_match = matcher.is_match(id);
                 is_too_expensive |= is_match.is_none();

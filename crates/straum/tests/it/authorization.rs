@@ -1,15 +1,15 @@
 //! Tests of authorization with ACLs.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use crate::api_versions::send_all_apis;
 use crate::client_scenarios::lookup_offset;
 use crate::common::{
-    Client, NON_IDEMPOTENT, batch, enforce_acls, fetch_request, group_id, in_memory_server,
-    list_offsets_request, offset_commit_request, partition_log_name, produce_request,
-    server_with_super_user, str_bytes, topic_name,
+    Client, NON_IDEMPOTENT, batch, encode_frame, enforce_acls, fetch_request, group_id,
+    in_memory_server, list_offsets_request, offset_commit_request, partition_log_name,
+    produce_request, server_with_super_user, str_bytes, topic_name,
 };
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::consumer_group_heartbeat_response::Assignment;
@@ -21,14 +21,16 @@ use kafka_protocol::messages::delete_records_request::{
 use kafka_protocol::messages::delete_topics_request::DeleteTopicState;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::{
-    ConsumerGroupHeartbeatRequest, CreateAclsRequest, DeleteAclsRequest, DeleteRecordsRequest,
-    DeleteTopicsRequest, DescribeAclsRequest, InitProducerIdRequest, ListGroupsRequest,
-    MetadataRequest, TransactionalId,
+    AddOffsetsToTxnRequest, ConsumerGroupHeartbeatRequest, CreateAclsRequest, DeleteAclsRequest,
+    DeleteRecordsRequest, DeleteTopicsRequest, DescribeAclsRequest, EndTxnRequest,
+    HeartbeatRequest, InitProducerIdRequest, ListGroupsRequest, MetadataRequest, TransactionalId,
 };
 use straum::api::APIS;
 use straum::api::server::ServerState;
 use straum::metadata::acl_binding::{Operation, PatternType, Permission, ResourceType};
 use straum::metadata::registers::{ACL_PREFIX, delete_register};
+use straum_engine::WriteBatch;
+use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 pub(crate) const ADMIN: &str = "User:admin";
@@ -407,25 +409,42 @@ async fn long_delete_records_spares_what_is_produced_after_a_revocation() {
     assert_eq!(lookup_offset(&mut admin, "t", -2).await.1, 1);
 }
 
-#[tokio::test]
-async fn fetch_that_waits_for_the_broker_thread_keeps_no_image_alive() {
-    let server = server_with_acls();
-    let mut admin = Client::authenticated_as(&server, ADMIN);
-    admin.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
-    let (release, released) = std::sync::mpsc::channel::<()>();
-    let (start, started) = tokio::sync::oneshot::channel();
-    let _blocker = server.broker.read_local(move |_| (start.send(()), released.recv()));
+/// Blocks the broker's thread until the result is dropped, and then proposes `batch`.
+async fn block_broker_thread(server: &ServerState, batch: WriteBatch) -> mpsc::Sender<()> {
+    let ((release, released), (start, started)) = (mpsc::channel(), oneshot::channel());
+    drop(server.broker.propose_with(move |_| (batch, (start.send(()), released.recv()))));
     started.await.unwrap();
-    let holders = || Arc::strong_count(&server.broker.image());
-    let before = holders();
+    release
+}
 
-    let ((error_code, ..), ()) = tokio::join!(admin.fetch("t", 0), async {
+#[tokio::test]
+async fn request_that_waits_for_the_broker_thread_keeps_no_image_alive() {
+    let server = server_with_acls();
+    let client = || Client::authenticated_as(&server, ADMIN);
+    client().produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
+    let (id, group) = (|| TransactionalId(str_bytes("x")), || group_id("g"));
+    let init = InitProducerIdRequest::default().with_transactional_id(Some(id()));
+    let add = AddOffsetsToTxnRequest::default().with_transactional_id(id());
+    let frames = [
+        encode_frame(&fetch_request("t", &[0], 0), 12, 1),
+        encode_frame(&init.with_transaction_timeout_ms(1_000), 4, 1),
+        encode_frame(&add.with_group_id(group()), 3, 1),
+        encode_frame(&EndTxnRequest::default().with_transactional_id(id()), 3, 1),
+        encode_frame(&HeartbeatRequest::default().with_group_id(group()), 4, 1),
+    ];
+    for (index, frame) in frames.iter().enumerate() {
+        let (mut client, blocker) =
+            (client(), block_broker_thread(&server, WriteBatch::default()).await);
+        let holders = || Arc::strong_count(&server.broker.image());
+        let before = holders();
+
+        client.send(frame).await;
         sleep(Duration::from_millis(50)).await; // A slower request only weakens the test.
-        assert!(holders() <= before);
-        drop(release);
-    });
 
-    assert_eq!(error_code, 0);
+        assert!(holders() <= before, "request {index}");
+        drop(blocker);
+        assert!(client.receive().await.is_some());
+    }
 }
 
 #[tokio::test]
@@ -438,20 +457,13 @@ async fn fetch_that_has_waited_for_the_broker_thread_is_authorized_again() {
     let binding = server
         .broker
         .read(|broker| broker.engine().registers(ACL_PREFIX).next().unwrap().0.to_owned());
-    let binding = binding.await.unwrap();
-    let (release, released) = std::sync::mpsc::channel::<()>();
-    let (start, started) = tokio::sync::oneshot::channel();
-    let revoked = server.broker.propose_with(move |_| {
-        start.send(()).unwrap();
-        (delete_register(&binding).into(), released.recv())
-    });
-    started.await.unwrap();
+    let blocker =
+        block_broker_thread(&server, delete_register(&binding.await.unwrap()).into()).await;
 
     let ((error_code, ..), ()) = tokio::join!(eve.fetch("t", 0), async {
         sleep(Duration::from_millis(50)).await; // A slower request only weakens the test.
-        drop(release);
+        drop(blocker);
     });
 
-    revoked.await.unwrap().1.unwrap();
     assert_eq!(error_code, ResponseError::TopicAuthorizationFailed.code());
 }
