@@ -9,6 +9,7 @@ pub(super) mod start_offsets;
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 use std::ops::Range;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -364,7 +365,8 @@ impl<'a> Exchange<'a> {
         drop(image); // The request may wait long.
         if let Some(quota) = self.quota.as_ref().filter(|_| limits.max_records > 0) {
             limits.max_bytes = limits.max_bytes.min(quota.burst_bytes());
-            if let Err(throttle_time_ms) = quota.admit_fetch(0) {
+            let last_bytes = self.session.last_charged_bytes.load(Ordering::Relaxed);
+            if let Err(throttle_time_ms) = quota.check_turn(last_bytes.min(limits.max_bytes)) {
                 (self.response.throttle_time_ms, limits.max_records) = (throttle_time_ms, 0);
             }
         }
@@ -375,6 +377,9 @@ impl<'a> Exchange<'a> {
         let response = served.and_then(|()| encode(call, &self.response));
         if let Some(quota) = &self.quota {
             quota.settle_fetch(self.charged_bytes, &response);
+            if limits.max_records > 0 && self.response.throttle_time_ms == 0 {
+                self.session.last_charged_bytes.store(self.charged_bytes, Ordering::Relaxed);
+            }
         }
         response
     }

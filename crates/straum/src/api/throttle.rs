@@ -91,6 +91,14 @@ impl<'a> Quota<'a> {
         meters.try_charge_in_turn(self.limit, estimated_bytes).map_err(|time| self.throttle(time))
     }
 
+    /// Like [`admit_fetch`](Self::admit_fetch), but charges nothing. `expected_bytes` is only the
+    /// length of the turn that a throttled client gets.
+    pub(super) fn check_turn(&self, expected_bytes: u64) -> Result<(), i32> {
+        self.admit_fetch(expected_bytes)?;
+        self.call.server.limits.rate_meters.correct(self.limit, expected_bytes, 0);
+        Ok(())
+    }
+
     /// Replaces the estimate of an admitted `Fetch` by the size of its response.
     pub(super) fn settle_fetch(&self, estimated_bytes: u64, response: &ResponseResult) {
         let response = response.as_ref().ok().and_then(Option::as_ref);

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::mem;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use futures_util::FutureExt;
@@ -83,6 +83,8 @@ pub(super) struct ShareSession {
     /// Held until a write with acknowledgements completes. Each can take as long as the session
     /// has runs of records, which is known only once the previous one has been applied.
     pub(super) acknowledging: Arc<tokio::sync::Mutex<()>>,
+    /// What the last fetch that a quota admitted was charged, in bytes; at first, the maximum.
+    pub(super) last_charged_bytes: AtomicU64,
     key: SessionKey,
     user_hash: u64,
     state: Mutex<SessionState>,
@@ -226,6 +228,7 @@ impl ShareSessions {
         let session = Arc::new(ShareSession {
             id: high ^ low,
             acknowledging: Arc::default(),
+            last_charged_bytes: u64::MAX.into(),
             key: key.clone(),
             user_hash: call.scope.user_hash,
             state,

@@ -16,7 +16,7 @@ use straum::metadata::registers::set_register;
 use straum::net::listener::{ListenerConfig, accept_connections};
 use straum_engine::{Engine, StateSize};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::membership::heartbeat;
 use super::queue::{ACCEPT, OFFSET_RESET, Queue, RELEASE, RENEW, acquired, partition};
@@ -203,6 +203,23 @@ async fn waiting_consumers_under_one_quota_take_turns() {
     };
     let (responses, ()) = tokio::join!(join_all(polls), produce);
     assert_eq!(responses.iter().filter(|it| !acquired(it).is_empty()).count(), 1);
+}
+
+#[tokio::test]
+async fn throttled_consumers_return_one_after_another() {
+    let mut queue = Queue::create(&[in_memory_server()], 0).await;
+    let quota = alter_request(&[("user", None)], &[("consumer_byte_rate", Some(1_000.0))]);
+    queue.admin.call(&quota, 1).await;
+    queue.admin.produce("t", batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(500_000))])).await;
+    assert_eq!(queue.consumer(0, "a").await.poll().await, [(0, 0, 1)]);
+    let (mut b, mut c) = (queue.consumer(0, "b").await, queue.consumer(0, "c").await);
+
+    let started_at = Instant::now();
+    let (first, second) = (b.fetch().await.throttle_time_ms, c.fetch().await.throttle_time_ms);
+
+    // A turn lasts a second. The debt has shrunk by the time between the two requests at most.
+    let elapsed_ms = i32::try_from(started_at.elapsed().as_millis()).unwrap();
+    assert!(second + elapsed_ms > first + 900, "{first}, {second}");
 }
 
 #[tokio::test]
