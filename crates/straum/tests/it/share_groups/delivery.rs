@@ -1,5 +1,7 @@
 //! Share sessions, acquisitions and acknowledgements.
 
+use std::pin::pin;
+use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,6 +15,7 @@ use kafka_protocol::records::RecordBatchDecoder;
 use straum::broker::Broker;
 use straum::protocol::records::put_record;
 use straum_engine::{Append, Command, WriteBatch};
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::queue::{
@@ -300,6 +303,18 @@ async fn large_aborted_transaction_is_skipped_in_few_writes() {
     assert!((2..=4).contains(&writes), "{writes} writes");
 }
 
+/// Awaits work on another thread. A simulated clock would race ahead meanwhile, until the idle
+/// connections time out, but it stands still during a blocking task.
+async fn with_paced_clock<T>(work: impl Future<Output = T>) -> T {
+    let mut work = pin!(work);
+    loop {
+        if let Ok(output) = timeout(Duration::from_millis(10), &mut work).await {
+            return output;
+        }
+        spawn_blocking(|| thread::sleep(Duration::from_millis(5))).await.unwrap();
+    }
+}
+
 #[test]
 fn records_that_compaction_removed_are_skipped() {
     run_in_every_mode(|brokers| async move {
@@ -316,7 +331,7 @@ fn records_that_compaction_removed_are_skipped() {
         queue.pass_second().await;
         for server in brokers.servers() {
             server.broker.read_barrier().await.unwrap();
-            new_compactor(server).compact_due_partitions().await.unwrap();
+            with_paced_clock(new_compactor(server).compact_due_partitions()).await.unwrap();
         }
         a.server.broker.read_barrier().await.unwrap();
         assert_eq!(a.poll().await, [(1, 1, 2), (4, 5, 1)]);
