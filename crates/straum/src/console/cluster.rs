@@ -32,7 +32,8 @@ pub(super) async fn describe_cluster(caller: &Caller) -> Result {
     let (server, query) = (caller.server(), ReportQuery::default());
     let Some(image) = server.broker.fresh_image() else {
         // A stale broker serves no requests, but its warnings may explain why.
-        let warnings = Report::new(server, &caller.connector.identity, &query).warnings;
+        let mut warnings = Report::new(server, &caller.connector.identity, &query).warnings;
+        warnings.retain(|warning| !warning.is_audit_event()); // The user may have been deleted since.
         return Ok(json!({ "is_stale": true, "warnings": warnings }));
     };
     let reports = caller.reports(&query).await?;

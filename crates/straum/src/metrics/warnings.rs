@@ -36,6 +36,13 @@ pub struct Warning {
     message: String,
 }
 
+impl Warning {
+    /// Returns whether the line is an audit event.
+    pub fn is_audit_event(&self) -> bool {
+        self.message.contains(" audit=")
+    }
+}
+
 /// A `tracing` layer that records warnings and errors for the console.
 #[derive(Debug)]
 pub struct RecentWarningsLayer;
@@ -68,9 +75,8 @@ impl<S: Subscriber> Layer<S> for RecentWarningsLayer {
         recent.push_front(Warning { time_ms: system::now().time_ms, count: count + 1, message });
         let mut audit_lines = 0;
         recent.retain(|warning| {
-            let is_audit_line = warning.message.contains(" audit=");
-            audit_lines += usize::from(is_audit_line);
-            !is_audit_line || audit_lines <= MAX_AUDIT_LINES
+            audit_lines += usize::from(warning.is_audit_event());
+            !warning.is_audit_event() || audit_lines <= MAX_AUDIT_LINES
         });
     }
 }
