@@ -15,6 +15,7 @@ use crate::files::{Directory, File, FileSystem, ReadFile};
 use crate::objects::location::ObjectLocation;
 use crate::objects::{BlockingObjectStore, SegmentObjectDirectory};
 use crate::offset::Position;
+use crate::predecessor::JournalEnd;
 
 /// The content of an entry's location in a bucket.
 #[derive(Debug)]
@@ -49,6 +50,10 @@ pub trait Bucket: BlockingObjectStore {
     /// Returns why a broker has stopped the cluster, if one has. [`put_entry`](Self::put_entry)
     /// ends the halt.
     fn halt_reason(&self) -> io::Result<Option<String>>;
+
+    /// Returns whether a broker that has applied the journal up to `end` would stop, because the
+    /// storage lacks the record of the last entry that brokers compare their history with.
+    fn rejects_end(&self, end: JournalEnd) -> io::Result<bool>;
 
     /// Copies an object, if it exists, to the same key below `directory`.
     fn copy_into(&self, location: ObjectLocation, directory: &str) -> io::Result<()>;

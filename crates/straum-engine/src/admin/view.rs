@@ -169,6 +169,9 @@ impl View {
         }
         if is_exact {
             catalog.check_newest_segment(&replay, sorted_end);
+            if replay.findings.damage.is_empty() {
+                catalog.check_resumption([start, replay.end])?;
+            }
         }
         replay.reached = replay.reached.max(sorted_end);
         if replay.is_degraded {
@@ -618,6 +621,18 @@ impl<'a> Catalog<'a> {
         replay.handle(JournalItem::Damage(Damage::new(key, problem)));
         replay.handle(JournalItem::Unusable(position));
         replay.handle(JournalItem::OpenEnd);
+        Ok(())
+    }
+
+    /// Reports an entry before one of `ends` that the view does not need, but a broker would.
+    fn check_resumption(&mut self, ends: [JournalEnd; 2]) -> Result<()> {
+        let Storage::Bucket(bucket) = self.storage else { return Ok(()) };
+        for end in ends.into_iter().filter(|end| end.position > 0) {
+            if self.damage.is_empty() && bucket.rejects_end(end).map_err(io_error("entry/"))? {
+                let key = bucket.object_key(ObjectLocation::Entry(end.position - 1));
+                self.damage.push(Damage::new(key, "is missing, or has a wrong checksum"));
+            }
+        }
         Ok(())
     }
 

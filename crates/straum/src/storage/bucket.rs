@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::{Error, ObjectStoreExt};
 use straum_engine::admin::{Bucket, StoredEntry};
-use straum_engine::shared::{BlockingObjectStore, ObjectLocation};
+use straum_engine::shared::{BlockingObjectStore, JournalEnd, ObjectLocation};
 use straum_engine::{Position, ReadError};
 
 use super::cluster_storage::ClusterStorage;
@@ -131,6 +131,10 @@ impl Bucket for AdminBucket {
 
     fn halt_reason(&self) -> io::Result<Option<String>> {
         self.block_on(self.0.journal.halt_reason())
+    }
+
+    fn rejects_end(&self, end: JournalEnd) -> io::Result<bool> {
+        self.block_on(self.0.journal.rejects_end(end))
     }
 
     fn copy_into(&self, location: ObjectLocation, directory: &str) -> io::Result<()> {

@@ -68,6 +68,12 @@ pub trait JournalStore: Debug + Send + Sync {
         Box::pin(ready(Ok(None)))
     }
 
+    /// Returns whether [`read`](Self::read) would find that a reader at `end` has diverged, judging
+    /// by the entry before `end`. Only a database looks at that entry.
+    fn rejects_end(&self, _end: JournalEnd) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(ready(Ok(false)))
+    }
+
     /// Returns the name under which an operator finds an entry.
     fn entry_name(&self, position: Position) -> String;
 

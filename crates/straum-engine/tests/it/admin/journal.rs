@@ -13,7 +13,7 @@ use std::{fs, io};
 
 use straum_engine::admin::{Bucket, LogName, RecordFormat, Storage, StoredEntry, TransactionRole};
 use straum_engine::shared::{
-    BlockingObjectStore, Effect, GetResponse, ObjectLocation, ObjectStorageSettings,
+    BlockingObjectStore, Effect, GetResponse, JournalEnd, ObjectLocation, ObjectStorageSettings,
     PacingSettings, PutResponse, Replica, ReplicaSettings, Snapshot, entry_checksum,
 };
 use straum_engine::{
@@ -123,6 +123,10 @@ impl BlockingObjectStore for MemoryBucket {
 }
 
 impl Bucket for MemoryBucket {
+    fn rejects_end(&self, _: JournalEnd) -> io::Result<bool> {
+        Ok(false)
+    }
+
     fn halt_reason(&self) -> io::Result<Option<String>> {
         Ok(None)
     }

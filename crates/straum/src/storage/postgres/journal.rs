@@ -338,6 +338,17 @@ impl JournalStore for PostgresJournal {
         Box::pin(self.query_value("SELECT halt_reason FROM straum.barrier(), straum.cluster", &[]))
     }
 
+    fn rejects_end(&self, end: JournalEnd) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(async move {
+            let statement = "
+                SELECT $1 >= first_position
+                    AND NOT EXISTS (SELECT FROM straum.journal WHERE position = $1 AND checksum = $2)
+                FROM straum.barrier(), straum.cluster";
+            let (last, checksum) = (to_bigint(end.position) - 1, i64::from(end.checksum));
+            self.query_value(statement, &[(&last, Type::INT8), (&checksum, Type::INT8)]).await
+        })
+    }
+
     fn entry_name(&self, position: Position) -> String {
         format!("journal/{position}")
     }

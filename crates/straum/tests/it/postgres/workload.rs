@@ -196,3 +196,29 @@ fn lost_row_of_a_segment_costs_as_many_records_as_a_corrupt_one() {
         assert_eq!(verify_after("DELETE FROM straum.object_parts").await, corrupt);
     });
 }
+
+#[test]
+fn verify_reports_a_corrupt_row_that_only_brokers_need() {
+    run(async {
+        // After a trim, the first row is the last entry of the snapshot.
+        for (change, row) in [
+            ("DELETE FROM straum.journal", "min"),
+            ("UPDATE straum.journal SET checksum = 1", "max"),
+        ] {
+            let server = Server::primary().await;
+            let broker = Broker::start(&[&server.url()]).await;
+            broker.fill(12).await;
+            server.trim_beyond(5).await;
+            broker.send(&record("t", "kept")).await;
+            drop(broker);
+            let position = format!("(SELECT {row}(position) FROM straum.journal)");
+            server.sql(&format!("{change} WHERE position = {position}")).await;
+
+            let (code, output) = run_command(&["storage", "verify", &server.url()]);
+
+            assert!(code == 3 && output.contains("Lost records:\n  none"), "{output}");
+            assert_succeeds(&["storage", "repair", &server.url(), "--accept-data-loss"]);
+            Broker::start(&[&server.url()]).await.consume_through("kept").await;
+        }
+    });
+}
