@@ -859,6 +859,11 @@ impl Account {
         self.signals.evicted.notified().await;
     }
 
+    /// Returns whether the connection has been [evicted](Self::evicted).
+    pub fn is_evicted(&self) -> bool {
+        self.budget.lock().connections[self.id].is_evicted
+    }
+
     /// Resolves when a long poll must end early, because others need its memory.
     pub async fn interrupted(&self) {
         self.signals.interrupted.notified().await;

@@ -49,6 +49,10 @@ const MAX_RELEASES_PER_WRITE: usize = 100;
 const MAX_RELEASING_BYTES: usize = 4 << 20;
 const RELEASE_BYTES: usize = 256;
 
+/// The delivery limit for the release after an eviction: the highest count that a response can
+/// carry. The client may never have got the records, and any other client can cause an eviction.
+const DELIVERY_LIMIT_AFTER_EVICTION: u16 = i16::MAX.unsigned_abs();
+
 /// Member ids are no secret, and a client must not choose what one with other permissions fetches.
 /// The key therefore includes all that ACLs are matched against.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -263,6 +267,7 @@ impl ShareSessions {
         let closed = SessionState { is_closed: true, ..SessionState::default() };
         let SessionState { partitions, memory, .. } =
             mem::replace(&mut *lock(&session.state), closed);
+        let is_evicted = memory.as_ref().is_some_and(|(memory, _)| memory.account().is_evicted());
         let held = partitions.into_iter().filter(|(_, partition)| partition.may_hold_locks);
         let held: Vec<_> = held.map(|(id, _)| id).collect();
         let writes = held.chunks(MAX_RELEASES_PER_WRITE).map(|partitions| {
@@ -274,7 +279,8 @@ impl ShareSessions {
             async move {
                 let _permit =
                     releasing.acquire_many(lossless_cast(bytes.min(MAX_RELEASING_BYTES))).await;
-                let build = move |broker: &_| (session.build_release(broker, &partitions), ());
+                let build =
+                    move |broker: &_| (session.build_release(broker, &partitions, is_evicted), ());
                 if let Ok(((), Ok(outcomes))) = broker.propose_with(build).await {
                     count_releases(&metrics, ShareEvent::Released, &outcomes);
                 }
@@ -351,10 +357,18 @@ impl ShareSession {
         state.partitions.get_mut(&id).map(|partition| partition.may_hold_locks = true).is_some()
     }
 
-    fn build_release(&self, broker: &Broker, partitions: &[PartitionId]) -> WriteBatch {
+    fn build_release(
+        &self,
+        broker: &Broker,
+        partitions: &[PartitionId],
+        is_evicted: bool,
+    ) -> WriteBatch {
         let (image, group, mut batch) = (broker.image(), &*self.key.group, WriteBatch::default());
         image.require_group_configs(&mut batch, group);
-        let rules = delivery_rules(&image.group_settings(group).share);
+        let mut rules = delivery_rules(&image.group_settings(group).share);
+        if is_evicted {
+            rules.delivery_limit = DELIVERY_LIMIT_AFTER_EVICTION;
+        }
         let action = ShareAction::Release { locks: LockSelector::Session(self.id), rules };
         for (topic, index) in partitions {
             let log = &partition_log(topic.as_u128(), index.cast_unsigned());

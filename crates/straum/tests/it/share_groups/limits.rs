@@ -321,6 +321,29 @@ async fn session_keeps_no_memory_of_another_connection_that_has_continued_it() {
 }
 
 #[tokio::test]
+async fn eviction_of_its_consumer_does_not_exhaust_a_record() {
+    let servers = [in_memory_server()];
+    let (mut queue, memory) = (Queue::create(&servers, 1).await, &servers[0].limits.memory);
+    let lighter = memory.open_account("lighter".into(), 1).empty_reservation();
+    lighter.resize(1);
+    for delivery in 1..=5 {
+        let mut evicted = queue.consumer(0, "a").await;
+        assert_eq!(evicted.poll().await, [(0, 0, delivery)]);
+        for heap_bytes in [|| 0, || 1 << 31, || 0] {
+            memory.limit_heap(heap_bytes, 1 << 30);
+            memory.shed_load();
+        }
+        assert_eq!(evicted.client.receive().await, None);
+    }
+
+    let mut a = queue.consumer(0, "a").await;
+
+    assert_eq!(a.poll().await, [(0, 0, 6)]);
+    assert_eq!(a.acknowledge(&[(0, 0, RELEASE)]).await, 0);
+    assert_eq!(queue.progress().await, Some((1, 0)));
+}
+
+#[tokio::test]
 async fn groups_that_never_acknowledge_stay_within_the_budget_and_starve_nobody() {
     const STATE_BYTES: u64 = 1 << 20;
     const BUDGET: u64 = STATE_BYTES / 4 / StateSize::IN_FLIGHT_RECORD_BYTES;
