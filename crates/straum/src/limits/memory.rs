@@ -859,7 +859,12 @@ impl Account {
         self.signals.evicted.notified().await;
     }
 
-    /// Returns whether the connection has been [evicted](Self::evicted).
+    /// Records that the connection has been closed because another one needs its slot.
+    pub fn mark_evicted(&self) {
+        self.budget.lock().connections[self.id].is_evicted = true;
+    }
+
+    /// Returns whether the connection has had to give up its memory or its slot.
     pub fn is_evicted(&self) -> bool {
         self.budget.lock().connections[self.id].is_evicted
     }

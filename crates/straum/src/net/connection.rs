@@ -118,6 +118,15 @@ struct Identity {
     is_peer: AtomicBool,
 }
 
+/// Marks a connection as evicted if its future is dropped, as when another connection displaces it.
+struct AbortGuard<'a>(&'a Account);
+
+impl Drop for AbortGuard<'_> {
+    fn drop(&mut self) {
+        self.0.mark_evicted();
+    }
+}
+
 /// Serves a client until it disconnects or the broker shuts down.
 ///
 /// # Errors
@@ -132,7 +141,7 @@ pub async fn serve(
     let idle_bytes =
         if session.client.protocol.has_tls() { TLS_CONNECTION_BYTES } else { CONNECTION_BYTES };
     let account = &server.limits.memory.open_account(session.client.account_name(), idle_bytes);
-    let _evictable = account.blocked(BlockedOn::Broker);
+    let (_evictable, abort_guard) = (account.blocked(BlockedOn::Broker), AbortGuard(account));
     let (stop_writer, writer_stop) = oneshot::channel::<()>();
     // Each half stops the other: the writer stops when no requests remain, and the reader stops
     // when responses can no longer be written.
@@ -184,6 +193,7 @@ pub async fn serve(
     let both = pin!(join_with_ordered_polling(reading, writing));
     let user = || identity.user_hash.load(Ordering::Relaxed);
     let ((read, _stop_writer), written) = server.limits.network_turns.run(user, both).await;
+    mem::forget(abort_guard);
     written.and(read)
 }
 

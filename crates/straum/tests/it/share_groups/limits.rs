@@ -10,6 +10,7 @@ use kafka_protocol::error::ResponseError::{
 };
 use kafka_protocol::messages::share_fetch_request::FetchPartition;
 use straum::broker::BrokerOptions;
+use straum::limits::connections::Connection;
 use straum::limits::memory::CONNECTION_BYTES;
 use straum::metadata::acl_binding::{Operation, PatternType, ResourceType};
 use straum::metadata::registers::set_register;
@@ -341,6 +342,31 @@ async fn eviction_of_its_consumer_does_not_exhaust_a_record() {
     assert_eq!(a.poll().await, [(0, 0, 6)]);
     assert_eq!(a.acknowledge(&[(0, 0, RELEASE)]).await, 0);
     assert_eq!(queue.progress().await, Some((1, 0)));
+}
+
+#[tokio::test]
+async fn only_a_displaced_consumer_gets_a_delivery_beyond_the_limit() {
+    let mut queue = Queue::create(&[in_memory_server()], 1).await;
+    let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (address, server) = (socket.local_addr().unwrap(), Arc::clone(&queue.servers[0]));
+    tokio::spawn(accept_connections(Arc::clone(&server), socket, ListenerConfig::default()));
+    let admit = |host: [u8; 4]| {
+        server.limits.connections.admit(&Connection::new(host.into()).0, usize::MAX).unwrap()
+    };
+    let _idle: Vec<_> = (1..100).map(|_| admit([127, 0, 0, 1])).collect(); // The limit is 100.
+    for delivery in 1..=6 {
+        let mut a = queue.consumer(0, "a").await;
+        a.client = Client::from_stream(TcpStream::connect(address).await.unwrap());
+        assert_eq!(a.poll().await, [(0, 0, delivery)]);
+        if delivery <= 5 {
+            drop(admit([127, 0, 0, 2]));
+            assert_eq!(a.client.receive().await, None);
+        } else {
+            a.client.close().await;
+        }
+    }
+
+    queue.wait_for_lag(0).await;
 }
 
 #[tokio::test]
