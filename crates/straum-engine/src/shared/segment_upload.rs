@@ -15,7 +15,8 @@ use crate::sorted::file::SortedSegment;
 /// Approximately how long a replica waits to take over an upload after a peer has failed.
 const FAILOVER_TAKEOVER_NS: u64 = 200 * MILLISECOND_NS;
 
-/// With a database, appends wait for an upload once this many segments are queued behind it.
+/// Once this many segments are queued behind an upload, appends wait for it if there is a database.
+/// Otherwise replicas stop waiting for a peer to upload it.
 const BACKPRESSURE_SEGMENTS: u64 = 2;
 
 /// The progress of uploading and listing the frozen segment.
@@ -65,6 +66,10 @@ impl Replica {
             frozen.is_some() && self.profile.has_database() && self.needs_backpressure(now_ns);
         if frozen.is_none() {
             return;
+        }
+        if !self.profile.has_database() && self.queued_segments().all >= BACKPRESSURE_SEGMENTS {
+            // The whole backlog becomes the next segment, which is in memory three times.
+            self.expedite_segment_takeover(now_ns);
         }
         match self.segment_upload.stage {
             SegmentUploadStage::NotStarted if self.created_last_entry => {
@@ -320,6 +325,23 @@ mod tests {
         });
         assert!(is_rejected);
         assert_eq!(journal.replica.queued_segments().all, MAX_QUEUED_SEGMENTS);
+    }
+
+    #[test]
+    fn backlog_ends_the_wait_for_a_peer_in_a_bucket() {
+        let (mut journal, value) = (SlowUploads::new(1, JournalProfile::Bucket), vec![0; 30_000]);
+        let write = Command::SetRegister { name: "test", value: Some(&value) }.into();
+        let mut backlogs = Vec::new();
+        for token in 0..60 {
+            let now_ns = token * 100 * MILLISECOND_NS;
+            journal.replica.propose(now_ns, token, &write).unwrap();
+            journal.run(now_ns);
+            if let Some(location) = journal.uploading.take() {
+                backlogs.push(journal.replica.queued_segments().all);
+                journal.replica.handle_put(now_ns, location, PutResponse::AlreadyExists);
+            }
+        }
+        assert_eq!(backlogs[..2], [0, BACKPRESSURE_SEGMENTS]);
     }
 
     #[test]
