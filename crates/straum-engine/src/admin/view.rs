@@ -627,10 +627,10 @@ impl<'a> Catalog<'a> {
     /// Reports an entry before one of `ends` that the view does not need, but a broker would.
     fn check_resumption(&mut self, ends: [JournalEnd; 2]) -> Result<()> {
         let Storage::Bucket(bucket) = self.storage else { return Ok(()) };
-        for end in ends.into_iter().filter(|end| end.position > 0) {
+        for end in ends {
             if self.damage.is_empty() && bucket.rejects_end(end).map_err(io_error("entry/"))? {
-                let key = bucket.object_key(ObjectLocation::Entry(end.position - 1));
-                self.damage.push(Damage::new(key, "is missing, or has a wrong checksum"));
+                let problem = format!("has a missing or corrupt row before entry {}", end.position);
+                self.damage.push(Damage::new("the journal", problem));
             }
         }
         Ok(())

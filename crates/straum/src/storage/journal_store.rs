@@ -68,8 +68,8 @@ pub trait JournalStore: Debug + Send + Sync {
         Box::pin(ready(Ok(None)))
     }
 
-    /// Returns whether [`read`](Self::read) would find that a reader at `end` has diverged, judging
-    /// by the entry before `end`. Only a database looks at that entry.
+    /// Returns whether [`read`](Self::read) would fail for a reader at `end` because of a corrupt
+    /// record of the entry before. Only a database looks at that entry.
     fn rejects_end(&self, _end: JournalEnd) -> BoxFuture<'_, Result<bool>> {
         Box::pin(ready(Ok(false)))
     }

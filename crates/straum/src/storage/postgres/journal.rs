@@ -341,9 +341,9 @@ impl JournalStore for PostgresJournal {
     fn rejects_end(&self, end: JournalEnd) -> BoxFuture<'_, Result<bool>> {
         Box::pin(async move {
             let statement = "
-                SELECT $1 >= first_position
-                    AND NOT EXISTS (SELECT FROM straum.journal WHERE position = $1 AND checksum = $2)
-                FROM straum.barrier(), straum.cluster";
+                SELECT CASE WHEN $1 < first_position THEN checksum IS NOT NULL -- not really trimmed
+                    ELSE checksum IS DISTINCT FROM $2 END
+                FROM straum.barrier(), straum.cluster LEFT JOIN straum.journal ON position = $1";
             let (last, checksum) = (to_bigint(end.position) - 1, i64::from(end.checksum));
             self.query_value(statement, &[(&last, Type::INT8), (&checksum, Type::INT8)]).await
         })

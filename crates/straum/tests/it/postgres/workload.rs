@@ -201,18 +201,23 @@ fn lost_row_of_a_segment_costs_as_many_records_as_a_corrupt_one() {
 fn verify_reports_a_corrupt_row_that_only_brokers_need() {
     run(async {
         // After a trim, the first row is the last entry of the snapshot.
-        for (change, row) in [
-            ("DELETE FROM straum.journal", "min"),
-            ("UPDATE straum.journal SET checksum = 1", "max"),
+        let [first, last] = ["min", "max"]
+            .map(|it| format!("position = (SELECT {it}(position) FROM straum.journal)"));
+        for (is_trimmed, change) in [
+            (false, format!("DELETE FROM straum.journal WHERE {first}")),
+            (true, format!("DELETE FROM straum.journal WHERE {first}")),
+            (true, format!("UPDATE straum.journal SET checksum = 1 WHERE {last}")),
+            (true, "UPDATE straum.cluster SET first_position = first_position + 1".into()),
         ] {
             let server = Server::primary().await;
             let broker = Broker::start(&[&server.url()]).await;
-            broker.fill(12).await;
-            server.trim_beyond(5).await;
+            if is_trimmed {
+                broker.fill(12).await;
+                server.trim_beyond(5).await;
+            }
             broker.send(&record("t", "kept")).await;
             drop(broker);
-            let position = format!("(SELECT {row}(position) FROM straum.journal)");
-            server.sql(&format!("{change} WHERE position = {position}")).await;
+            server.sql(&change).await;
 
             let (code, output) = run_command(&["storage", "verify", &server.url()]);
 
