@@ -632,7 +632,9 @@ impl PartitionAppend {
                 {
                     offset = Err(PREDECESSOR_REJECTED.into());
                 }
-                Err(PartitionError(error, _)) if error.is_retriable() => {}
+                Err(PartitionError(error, _)) if error.is_retriable() => {
+                    unresolved.mark_rejected(batch);
+                }
                 _ => unresolved.mark_resolved(batch, offset.is_ok()),
             }
         }

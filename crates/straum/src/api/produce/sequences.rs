@@ -95,8 +95,15 @@ impl UnresolvedBatches {
     /// Returns whether an earlier batch is still unresolved, in which case a sequence gap is not
     /// the client's fault.
     pub(super) fn has_unresolved_predecessor(&self, batch: TrackedBatch) -> bool {
-        batch.follows_unresolved
-            && self.lock().get(&batch.key).is_some_and(|entry| entry.0 < batch.first_sequence)
+        self.lock().get(&batch.key).is_some_and(|entry| entry.0 < batch.first_sequence)
+    }
+
+    /// Records that a batch failed with a retriable error. If it was pipelined behind one that has
+    /// been appended since, it becomes the oldest only now.
+    pub(super) fn mark_rejected(&self, batch: TrackedBatch) {
+        let (mut oldest, rejected) = (self.lock(), (batch.first_sequence, Instant::now()));
+        let entry = oldest.entry(batch.key).or_insert(rejected);
+        *entry = rejected.min(*entry);
     }
 
     /// Records that a batch was appended, or failed with an error that the client does not retry.
@@ -107,5 +114,28 @@ impl UnresolvedBatches {
         {
             oldest.remove(&batch.key);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batch_that_is_rejected_in_the_middle_of_a_pipeline_explains_the_gap() {
+        let batches = UnresolvedBatches::default();
+        let track = |first_sequence| {
+            let producer = ProducerSequence { id: 1, epoch: 0, first_sequence };
+            batches.track(producer, ("t", Uuid::nil()), 0, Instant::now())
+        };
+        let [appended, rejected, early] = [0, 1, 2].map(track);
+        batches.mark_resolved(appended, true);
+        let late = track(3);
+
+        batches.mark_rejected(rejected);
+
+        assert!([early, late].into_iter().all(|batch| batches.has_unresolved_predecessor(batch)));
+        batches.mark_resolved(track(1), true);
+        assert!(!batches.has_unresolved_predecessor(late));
     }
 }
