@@ -364,9 +364,9 @@ impl<'a> Exchange<'a> {
             limits.max_bytes.min(broker_limit.unsigned_abs().into()).min(MAX_FETCH_BYTES);
         drop(image); // The request may wait long.
         if let Some(quota) = self.quota.as_ref().filter(|_| limits.max_records > 0) {
-            limits.max_bytes = limits.max_bytes.min(quota.burst_bytes());
+            limits.max_bytes = limits.max_bytes.min(quota.max_fetch_bytes());
             let last_bytes = self.session.last_charged_bytes.load(Ordering::Relaxed);
-            if let Err(throttle_time_ms) = quota.check_turn(last_bytes.min(limits.max_bytes)) {
+            if let Err(throttle_time_ms) = quota.check_turn(last_bytes.max(limits.max_bytes)) {
                 (self.response.throttle_time_ms, limits.max_records) = (throttle_time_ms, 0);
             }
         }

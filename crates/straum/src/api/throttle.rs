@@ -16,6 +16,10 @@ use crate::metadata::image::MetadataImage;
 /// its quota by a fifth.
 const BYTE_BURST: Duration = Duration::from_secs(1);
 
+/// How much of a quota one fetch may take while other consumers wait. It is short, so that the turns
+/// of 16 consumers fit in the queue.
+const CONTENDED_FETCH: Duration = Duration::from_millis(125);
+
 /// The burst of the mutation rate, as in Kafka (`controller.quota.window.num`).
 const MUTATION_BURST: Duration = Duration::from_secs(11);
 
@@ -44,10 +48,12 @@ impl<'a> Quota<'a> {
         Some(Self { call, kind, resolved, limit: RateLimit { key, rate: resolved.rate, burst } })
     }
 
-    /// Returns the size of one burst of a byte rate.
+    /// Returns the size limit of a fetch: one burst, or less while consumers are taking turns.
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it saturates")]
-    pub(super) fn burst_bytes(&self) -> u64 {
-        (self.limit.rate * BYTE_BURST.as_secs_f64()).ceil() as u64
+    pub(super) fn max_fetch_bytes(&self) -> u64 {
+        let has_queue = self.call.server.limits.rate_meters.has_queue(self.limit);
+        let time = if has_queue { CONTENDED_FETCH } else { BYTE_BURST };
+        (self.limit.rate * time.as_secs_f64()).ceil() as u64
     }
 
     /// Charges the quota, and returns the throttle time.
@@ -122,9 +128,10 @@ pub(super) fn charge_produce(call: &ApiCall, image: &MetadataImage) -> i32 {
     })
 }
 
-/// Limits the size of a `Fetch` request to one burst of its client's quota.
+/// Limits the size of a `Fetch` request according to its client's quota.
 #[inline]
 pub(super) fn limit_fetch(call: &ApiCall, image: &MetadataImage, request: &mut FetchRequest) {
     let Some(quota) = Quota::find(call, image, QuotaKind::ConsumerByteRate) else { return };
-    request.max_bytes = request.max_bytes.min(quota.burst_bytes().try_into().unwrap_or(i32::MAX));
+    request.max_bytes =
+        request.max_bytes.min(quota.max_fetch_bytes().try_into().unwrap_or(i32::MAX));
 }

@@ -116,6 +116,11 @@ impl RateMeters {
         })
     }
 
+    /// Returns whether a turn that was given to a rejected client has yet to end.
+    pub fn has_queue(&self, limit: RateLimit) -> bool {
+        self.with_meter(limit, |meter, now| meter.next_turn > now)
+    }
+
     /// Replaces a charge of `estimated` units by one of `actual` units.
     pub fn correct(&self, limit: RateLimit, estimated: u64, actual: u64) {
         self.with_meter(limit, |meter, now| {

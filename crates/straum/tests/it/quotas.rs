@@ -317,10 +317,9 @@ fn consumers_share_their_quota_fairly_and_are_muted_if_they_ignore_the_throttle_
             timeout(RUN_TIME, consuming).await.ok();
             bytes
         };
-        // The turns of more consumers would be random.
-        let shares = join_all([0, 200].map(consume)).await;
+        let shares = join_all([0, 50, 100, 200].map(consume)).await;
         assert_near_quota(shares.iter().sum());
-        assert!(shares.iter().all(|share| 4 * share > shares.iter().sum()), "{shares:?}");
+        assert!(shares.iter().all(|share| 6 * share > shares.iter().sum()), "{shares:?}");
     });
 }
 
