@@ -90,16 +90,21 @@ pub(crate) async fn allow(
     create_acls(admin, vec![acl(Permission::Allow, principal, operation, resource)]).await;
 }
 
-/// Deletes all ACLs for an operation and returns their count.
-pub(crate) async fn delete_acls(admin: &mut Client, operation: Operation) -> usize {
-    let filter = DeleteAclsFilter::default()
+/// Returns a filter that matches every ACL.
+pub(crate) fn any_acl() -> DeleteAclsFilter {
+    DeleteAclsFilter::default()
         .with_resource_type_filter(1)
         .with_resource_name_filter(None)
         .with_pattern_type_filter(1)
         .with_principal_filter(None)
         .with_host_filter(None)
-        .with_operation(operation as i8)
-        .with_permission_type(1);
+        .with_operation(1)
+        .with_permission_type(1)
+}
+
+/// Deletes all ACLs for an operation and returns their count.
+pub(crate) async fn delete_acls(admin: &mut Client, operation: Operation) -> usize {
+    let filter = any_acl().with_operation(operation as i8);
     let deleted = admin.call(&DeleteAclsRequest::default().with_filters(vec![filter]), 3).await;
     deleted.filter_results[0].matching_acls.len()
 }
@@ -138,15 +143,8 @@ async fn acl_host_may_be_a_subnet_and_is_read_back_unchanged() {
         let produced = alice.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "x")])).await;
         assert_eq!(produced.error_code, produce_error, "{host}");
 
-        let any = DeleteAclsFilter::default()
-            .with_resource_type_filter(1)
-            .with_resource_name_filter(None)
-            .with_principal_filter(None)
-            .with_host_filter(None)
-            .with_operation(1)
-            .with_permission_type(1);
-        let by_host = any.clone().with_host_filter(Some(str_bytes(host)));
-        let filters = vec![by_host, any.clone(), any.with_operation(99)];
+        let by_host = any_acl().with_host_filter(Some(str_bytes(host)));
+        let filters = vec![by_host, any_acl(), any_acl().with_operation(99)];
         let deleted = admin.call(&DeleteAclsRequest::default().with_filters(filters), 3).await;
         let results = deleted
             .filter_results

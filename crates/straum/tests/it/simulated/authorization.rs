@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
 use kafka_protocol::messages::{CreateAclsRequest, DeleteAclsRequest};
 use straum::broker::BrokerOptions;
 use straum::metadata::acl_binding::Operation;
@@ -12,7 +11,7 @@ use straum::metadata::acls::AclOptions;
 
 use super::Simulation;
 use super::requests::{create_topic, join_group};
-use crate::authorization::{allow_request, topic_resource};
+use crate::authorization::{allow_request, any_acl, topic_resource};
 use crate::common::{encode_frame, fetch_request, produce_request};
 
 fn grant_to_bob() -> CreateAclsRequest {
@@ -91,16 +90,9 @@ fn long_rebalance_outlasts_a_change_of_acls() {
 fn write_that_outlasts_an_outage_does_not_undo_a_deletion_of_acls() {
     let mut simulation = simulation_with_acls(&[1, 2]);
     let grant = grant_to_bob();
-    let any = DeleteAclsFilter::default()
-        .with_resource_type_filter(1)
-        .with_resource_name_filter(None)
-        .with_principal_filter(None)
-        .with_host_filter(None)
-        .with_operation(1)
-        .with_permission_type(1);
     simulation.set_store_read_only(1, true);
     simulation.call(1, grant.clone(), 2);
-    simulation.call(2, DeleteAclsRequest::default().with_filters(vec![any]), 2);
+    simulation.call(2, DeleteAclsRequest::default().with_filters(vec![any_acl()]), 2);
 
     simulation.set_store_read_only(1, false);
     simulation.advance(Duration::from_secs(20));
