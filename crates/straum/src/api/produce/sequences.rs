@@ -137,5 +137,7 @@ mod tests {
         assert!([early, late].into_iter().all(|batch| batches.has_unresolved_predecessor(batch)));
         batches.mark_resolved(track(1), true);
         assert!(!batches.has_unresolved_predecessor(late));
+        batches.mark_rejected(early); // Nothing else is tracked this time.
+        assert!(batches.has_unresolved_predecessor(late));
     }
 }
