@@ -87,7 +87,7 @@ pub(super) struct ShareSession {
     /// Held until a write with acknowledgements completes. Each can take as long as the session
     /// has runs of records, which is known only once the previous one has been applied.
     pub(super) acknowledging: Arc<tokio::sync::Mutex<()>>,
-    /// What the last fetch that a quota admitted was charged, in bytes; at first, the maximum.
+    /// What the last fetch that a quota admitted was charged, in bytes.
     pub(super) last_charged_bytes: AtomicU64,
     key: SessionKey,
     user_hash: u64,
@@ -232,7 +232,7 @@ impl ShareSessions {
         let session = Arc::new(ShareSession {
             id: high ^ low,
             acknowledging: Arc::default(),
-            last_charged_bytes: u64::MAX.into(),
+            last_charged_bytes: AtomicU64::new(0),
             key: key.clone(),
             user_hash: call.scope.user_hash,
             state,

@@ -206,21 +206,27 @@ async fn waiting_consumers_under_one_quota_take_turns() {
     assert_eq!(responses.iter().filter(|it| !acquired(it).is_empty()).count(), 1);
 }
 
-#[tokio::test]
-async fn throttled_consumers_return_one_after_another() {
-    let mut queue = Queue::create(&[in_memory_server()], 0).await;
-    let quota = alter_request(&[("user", None)], &[("consumer_byte_rate", Some(1_000.0))]);
-    queue.admin.call(&quota, 1).await;
-    queue.admin.produce("t", batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(500_000))])).await;
-    assert_eq!(queue.consumer(0, "a").await.poll().await, [(0, 0, 1)]);
-    let (mut b, mut c) = (queue.consumer(0, "b").await, queue.consumer(0, "c").await);
+#[test]
+fn throttled_consumers_return_one_after_another() {
+    let mut simulation = Simulation::start_balanced(1);
+    let servers = [simulation.server(1)];
+    simulation.wait_for(async move {
+        let mut queue = Queue::create(&servers, 0).await;
+        let quota = alter_request(&[("user", None)], &[("consumer_byte_rate", Some(1_000.0))]);
+        queue.admin.call(&quota, 1).await;
+        queue.admin.produce("t", batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(500_000))])).await;
+        assert_eq!(queue.consumer(0, "a").await.poll().await, [(0, 0, 1)]);
+        let (started_at, mut turns_ms) = (Instant::now(), Vec::new());
+        for member in ["b", "c", "d", "e"] {
+            let throttle_time_ms = queue.consumer(0, member).await.fetch().await.throttle_time_ms;
+            turns_ms
+                .push(i32::try_from(started_at.elapsed().as_millis()).unwrap() + throttle_time_ms);
+        }
 
-    let started_at = Instant::now();
-    let (first, second) = (b.fetch().await.throttle_time_ms, c.fetch().await.throttle_time_ms);
-
-    // A turn lasts a second. The debt has shrunk by the time between the two requests at most.
-    let elapsed_ms = i32::try_from(started_at.elapsed().as_millis()).unwrap();
-    assert!(second + elapsed_ms > first + 900, "{first}, {second}");
+        // Only the first turn lasts a second, because nobody else was waiting yet.
+        let eighths = turns_ms.windows(2).map(|pair| (pair[1] - pair[0] + 62) / 125);
+        assert!(eighths.eq([8, 1, 1]), "{turns_ms:?}");
+    });
 }
 
 #[tokio::test]
