@@ -139,6 +139,11 @@ pub(super) struct Replay<'a> {
     pub(super) first_gap: Option<Position>,
     /// The position of the first anchor that breaks the chain.
     pub(super) first_fork: Option<Position>,
+    /// The position of the last one.
+    last_fork: Option<Position>,
+    /// The positions of the forks that an ordinary anchor follows. A copy appends that only after it has
+    /// stored the fork's segment, and does so twice in a complete run.
+    pub(super) continued_forks: Vec<Position>,
     /// The position of the last entry with a `Compact` command, or an earlier one after a gap.
     pub(super) last_compaction: Option<Position>,
     /// Whether an entry other than an anchor was found.
@@ -189,6 +194,8 @@ impl<'a> Replay<'a> {
             reached: end.position,
             first_gap: None,
             first_fork: None,
+            last_fork: None,
+            continued_forks: Vec::new(),
             last_compaction: None,
             has_commands: false,
             is_degraded: false,
@@ -271,10 +278,13 @@ impl<'a> Replay<'a> {
         {
             self.findings.add_damage(Damage::new(file, INTERRUPTED));
             self.first_fork.get_or_insert(position);
+            self.last_fork = Some(position);
         } else if position < self.end.position || !is_chained {
             self.findings.add_damage(Damage::new(file, "belongs to a different history"));
             self.lose_entries(self.end.position, false);
             self.is_forked = true;
+        } else if self.last_fork.is_some_and(|fork| fork + 1 == position) && is_anchor(entry) {
+            self.continued_forks.push(position - 1);
         }
         self.settle(effects.as_ref());
         if self.is_forked {

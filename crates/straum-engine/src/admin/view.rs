@@ -108,6 +108,7 @@ impl View {
         let includes_incomplete = extent == Extent::Incomplete;
         let listing = storage.list()?;
         let mut catalog = Catalog::new(storage, &listing)?;
+        let stored_end = catalog.sorted_end()?;
         let is_rolled_back = !includes_incomplete && catalog.omit_incomplete()?;
         let (snapshot, mut replay) =
             catalog.newest_snapshot(format, Position::MAX, includes_incomplete)?;
@@ -150,6 +151,15 @@ impl View {
             replay.findings.may_lack_compacted_records = may_lack_logs;
         } else if replay.end == start && start.position > 0 {
             catalog.check_last_entry(&mut replay)?;
+        }
+        // Two interrupted runs leave the same anchors as a complete one, but also their segments.
+        if let [_, .., fork] = replay.continued_forks[..]
+            && !includes_incomplete
+            && (!is_rolled_back || fork >= stored_end)
+        {
+            let problem = "lacks the segments of its last copy or repair";
+            replay.handle(JournalItem::Damage(Damage::new("the journal", problem)));
+            replay.handle(JournalItem::OpenEnd);
         }
         if let Storage::Bucket(bucket) = storage
             && let Some(reason) = bucket.halt_reason().map_err(io_error("entry/"))?

@@ -329,7 +329,8 @@ fn campaign_with_compaction() {
     }
 }
 
-/// A backup loses its newest segments, whether or not its last run has completed.
+/// A backup loses its newest segments, whether or not its last run has completed. A mirror of it
+/// also has the files that this run has deleted.
 #[test]
 fn campaign_on_backups() {
     let seeds: u64 = std::env::var("STRAUM_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
@@ -345,14 +346,11 @@ fn campaign_on_backups() {
                 let is_complete = copy(&source, &backup).is_ok();
                 let current = journal.contents();
                 let versions = [&current, if is_complete { &current } else { &previous }];
-                for (removed, truncated) in (1..16).map(|case| (case / 4, case % 4)) {
-                    println!("seed {seed}, run {run}, {writes} writes: {removed}, {truncated}");
-                    let mut files = without_newest_segments(&backup, removed).files();
-                    let segments = files.iter_mut().filter(|it| it.0.starts_with("segment/"));
-                    segments.rev().take(truncated).for_each(|(_, bytes)| bytes.truncate(9));
-                    check_backup(&Location::new(true, &files), versions);
-                }
+                println!("seed {seed}, run {run}, {writes} writes");
+                check_loss_of_newest_segments(&backup, 4, versions);
                 if is_complete {
+                    files.extend(backup.files());
+                    check_loss_of_newest_segments(&Location::new(true, &files), 7, versions);
                     (files, previous) = (backup.files(), current);
                     break;
                 }
@@ -378,6 +376,17 @@ fn repair_of_a_backup_without_readable_snapshots_can_be_resumed() {
         repair(&corrupt);
         let repaired = corrupt.start(false).unwrap().contents();
         assert!(repaired.records().eq(journal.contents().records()), "{writes} writes");
+    }
+}
+
+/// Removes fewer than `count` segments from a backup, and truncates up to three more.
+fn check_loss_of_newest_segments(backup: &Location, count: usize, versions: [&Contents; 2]) {
+    for (removed, truncated) in (1..4 * count).map(|case| (case / 4, case % 4)) {
+        println!("{removed} removed, {truncated} truncated");
+        let mut files = without_newest_segments(backup, removed).files();
+        let segments = files.iter_mut().filter(|it| it.0.starts_with("segment/"));
+        segments.rev().take(truncated).for_each(|(_, bytes)| bytes.truncate(9));
+        check_backup(&Location::new(true, &files), versions);
     }
 }
 
@@ -904,6 +913,11 @@ fn copy_of_a_copy_catches_up_after_the_two_have_overlapped() {
     copy(&source, &backup).unwrap();
     // The segments were listed before this run, and the entries are read after it.
     overlapped.extend(backup.files().into_iter().filter(|(name, _)| name.starts_with("entry/")));
+    // If they show that it has completed, its segments are lost, unless the next listing has them.
+    let refused = copy(&Location::new(true, &overlapped), &second);
+    assert!(matches!(refused, Err(AdminError::CorruptSource(_))), "{refused:?}");
+    let last_entry = overlapped.keys().rfind(|name| name.starts_with("entry/")).unwrap().clone();
+    overlapped.remove(&last_entry);
     copy(&Location::new(true, &overlapped), &second).unwrap();
     assert!(Location::new(false, &second.files()).start(false).unwrap().contents() == old);
     copy(&backup, &second).unwrap();
