@@ -12,6 +12,7 @@ use straum_engine::{Command, Outcome, RequestToken, StateSize, TransactionGrowth
 
 use crate::broker::handle::BrokerError;
 use crate::broker::{Broker, CompletionCallback, JournalBackend, WriteError, WriteResult};
+use crate::cluster::membership::Membership;
 use crate::limits::memory::PinnedMemory;
 use crate::metadata::registers::{ACL_PREFIX, QUOTA_PREFIX, QUOTAS_VERSION, REVOCATIONS};
 
@@ -181,15 +182,18 @@ impl Broker {
     }
 
     /// Returns by how many bytes a write batch grows the state at most, if there is room for that.
+    /// The other brokers may be admitting as much, so what is not applied counts once per broker.
     pub(super) fn admit_growth(&mut self, batch: &WriteBatch) -> Result<u64, WriteError> {
+        let brokers = self.membership().map_or(1, Membership::broker_count) as u64;
+        let in_flight_bytes = brokers * self.admission.in_flight_bytes;
         let (limit_bytes, used_bytes) =
-            (self.state_limit_bytes(), self.state_bytes() + self.admission.in_flight_bytes);
+            (self.state_limit_bytes(), self.state_bytes() + in_flight_bytes);
         let transaction_bytes = self.engine().state_size().open_transaction_bytes;
         // Far from the limits, Produce does not pay for looking up its producers.
         let max_bytes = batch.len() as u64 * StateSize::MAX_APPEND_GROWTH_BYTES;
         let max_items = transaction_bytes / StateSize::MIN_TRANSACTION_ITEM_BYTES;
         if batch.has_only_appends()
-            && used_bytes + max_bytes <= limit_bytes / 2
+            && used_bytes + brokers * max_bytes <= limit_bytes / 2
             && max_items + batch.len() as u64 <= MAX_TRANSACTION_ITEMS as u64
         {
             return Ok(max_bytes);
@@ -205,12 +209,14 @@ impl Broker {
         };
         let lasting_bytes: u64 = batch.commands().map(growth).sum();
         let growth_bytes = lasting_bytes + temporary.bytes;
+        let lasting_bytes = brokers * lasting_bytes;
+        temporary.bytes *= brokers;
         let (reserve, reserve_bytes) = (&mut self.admission.reserve, limit_bytes / RESERVE_DIVISOR);
-        if used_bytes + growth_bytes <= limit_bytes - reserve_bytes {
+        if used_bytes + brokers * growth_bytes <= limit_bytes - reserve_bytes {
             *reserve = Reserve::default();
             return Ok(growth_bytes);
         }
-        if transaction_bytes + self.admission.in_flight_bytes + temporary.bytes
+        if transaction_bytes + in_flight_bytes + temporary.bytes
             <= limit_bytes / TRANSACTIONS_DIVISOR
         {
             temporary = TransactionGrowth::default();

@@ -250,6 +250,11 @@ impl Membership {
         }
     }
 
+    /// Returns the number of brokers that use the journal, including this one.
+    pub fn broker_count(&self) -> usize {
+        1 + self.active_ids.len()
+    }
+
     /// Checks that this broker may keep its address.
     ///
     /// # Errors

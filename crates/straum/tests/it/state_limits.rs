@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use kafka_protocol::error::ResponseError::{
     InvalidCommitOffsetSize, InvalidProducerIdMapping, KafkaStorageError, PolicyViolation,
 };
@@ -343,6 +344,24 @@ fn writes_in_flight_count_toward_the_limit() {
     assert_eq!(simulation.wait_for(second), Err(WriteError::StateFull));
     simulation.wait_for(first).unwrap();
     simulation.wait_for(create(3)).unwrap();
+}
+
+#[test]
+fn brokers_that_admit_writes_at_the_same_time_do_not_exceed_the_limit_together() {
+    let mut simulation = Simulation::start_balanced(3);
+    let limit_bytes = simulation.read_broker_state(1, Broker::state_limit_bytes);
+    let (mut writes, partitions) = (Vec::new(), u32::try_from(limit_bytes / 3_200).unwrap());
+    for id in 0..30 {
+        // Each counts as a tenth of the limit. The journal rejects it for its partitions.
+        let (register, max_total_partitions, metadata) = ("topic/t", 0, b"{}");
+        let command =
+            Command::PutTopic { register, id, partitions, max_total_partitions, metadata };
+        writes.push(simulation.server(1 + (id % 3) as u16).broker.propose(command.into()));
+    }
+
+    let admitted = simulation.wait_for(join_all(writes)).iter().flatten().count();
+
+    assert!((3..10).contains(&admitted), "{admitted}");
 }
 
 #[tokio::test]
