@@ -102,7 +102,7 @@ use request_buffer::RequestBuffer;
 use rewriting::PendingRewrite;
 use runs::{EntryRunBuilder, RUN_ENTRIES};
 use segment_upload::SegmentUpload;
-use segments::{CommandVolume, SegmentTracker};
+use segments::CommandVolume;
 use store_latency::StoreLatency;
 use uploads::UploadTracker;
 
@@ -316,12 +316,27 @@ impl Replica {
         let may_use_reserve = || write_batch.may_use_reserve || write_batch.only_deletes_logs();
         if self.rejects_appends() && has_appends()
             || self.has_sorting_backlog() && (self.is_capacity_reserved() || !may_use_reserve())
+            || self.pending_requests_fill_backlog(has_appends) && !may_use_reserve()
         {
             return Err(Rejection::NoCapacity(
                 "too many journal entries are waiting to be written to a segment".into(),
             ));
         }
         Ok(())
+    }
+
+    /// Returns whether the backlog would reach its limit if every replica had as many requests
+    /// pending as this one. In a bucket they cannot be held back, because heartbeats follow them.
+    fn pending_requests_fill_backlog(&self, has_appends: impl Fn() -> bool) -> bool {
+        let (Some(buffer), Some(segments), JournalProfile::Bucket) =
+            (&self.request_buffer, self.applied.segment_tracker(), self.profile)
+        else {
+            return false;
+        };
+        let pending_bytes = buffer.flushed_bytes() + self.local_requests.queued_bytes();
+        let queued = segments.queued_segments(((1 + self.peers.count()) * pending_bytes) as u64);
+        queued.without_payloads >= MAX_QUEUED_SEGMENTS
+            || queued.all >= MAX_QUEUED_SEGMENTS && has_appends()
     }
 
     /// Returns the size of the segment list, and its limit.
@@ -344,7 +359,7 @@ impl Replica {
     }
 
     fn queued_segments(&self) -> CommandVolume {
-        self.applied.segment_tracker().map(SegmentTracker::queued_segments).unwrap_or_default()
+        self.applied.segment_tracker().map(|it| it.queued_segments(0)).unwrap_or_default()
     }
 
     /// Returns whether a command is a no-op regardless of any entries that are not yet applied.

@@ -118,6 +118,10 @@ impl LocalRequestQueue {
         self.next_sequence += 1;
     }
 
+    pub(super) fn queued_bytes(&self) -> usize {
+        self.queued_bytes
+    }
+
     /// Returns whether the queue should be given more requests.
     pub(super) fn has_capacity(&self) -> bool {
         self.queued_bytes < 8 * self.profile.max_group_bytes()

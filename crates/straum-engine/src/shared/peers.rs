@@ -69,6 +69,10 @@ impl PeerTracker {
         active.map(|(index, _)| Peer(index)).collect()
     }
 
+    pub(super) fn count(&self) -> usize {
+        self.states.iter().filter(|state| state.is_active).count()
+    }
+
     pub(super) fn any_active(&self) -> bool {
         self.states.iter().any(|state| state.is_active)
     }

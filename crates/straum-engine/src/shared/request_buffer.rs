@@ -61,6 +61,8 @@ pub(super) struct RequestBuffer {
     object_count: u64,
     /// The total original size of all buffered requests, in bytes.
     buffered_bytes: usize,
+    /// The size that the `flushed` requests will have in the journal, in bytes.
+    flushed_bytes: usize,
 }
 
 /// Requests that are flushed together and join the same commit group.
@@ -94,6 +96,7 @@ impl RequestBuffer {
             flushed: VecDeque::new(),
             object_count: 0,
             buffered_bytes: 0,
+            flushed_bytes: 0,
         }
     }
 
@@ -168,6 +171,10 @@ impl RequestBuffer {
             _ => None,
         });
         sizes.filter(|size| *size >= self.profile.min_external_payload_bytes()).sum()
+    }
+
+    pub(super) fn flushed_bytes(&self) -> usize {
+        self.flushed_bytes
     }
 
     pub(super) fn mark_uploaded(&mut self, object: u64) {
@@ -245,19 +252,22 @@ impl RequestBuffer {
             if requests.original_bytes > self.profile.max_inline_bytes() {
                 self.upload_payloads(&mut requests, slot_of, &mut put);
             }
+            self.flushed_bytes += requests.body.len();
             self.flushed.push_back(requests);
         }
+        self.flushed_bytes += follower.as_ref().map_or(0, |it| it.body.len());
         self.flushed.extend(follower);
         // References to uploaded payloads must not starve behind the requests that overtake them.
         while (local.has_capacity() || self.profile.has_database())
             && let Some(requests) = self.take_releasable()
         {
             self.buffered_bytes -= requests.original_bytes;
+            self.flushed_bytes -= requests.body.len();
             local.push_all(requests.tokens, requests.body);
         }
-        let flushed_bytes =
+        let original_bytes =
             || self.flushed.iter().map(|requests| requests.original_bytes).sum::<usize>();
-        debug_assert_eq!(self.buffered_bytes, self.open.body.len() + flushed_bytes());
+        debug_assert_eq!(self.buffered_bytes, self.open.body.len() + original_bytes());
     }
 
     /// Removes the first flushed requests that wait for neither an upload nor earlier requests.

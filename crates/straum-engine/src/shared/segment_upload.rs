@@ -328,6 +328,22 @@ mod tests {
     }
 
     #[test]
+    fn pending_requests_take_only_their_replicas_part_of_the_backlog_in_a_bucket() {
+        let (mut journal, payload) = (SlowUploads::new(1, JournalProfile::Bucket), [0; 200]);
+        (0..3).for_each(|peer| journal.replica.add_peer(0, Peer(peer)));
+        let append = Command::Append(Append::new("log", &payload)).into();
+
+        let accepted =
+            (0..).take_while(|token| journal.replica.propose(0, *token, &append).is_ok());
+
+        let quarter = MAX_QUEUED_SEGMENTS * 400_000 / 4 / payload.len() as u64;
+        assert!((quarter * 3 / 4..=quarter).contains(&accepted.last().unwrap()));
+        let mut heartbeat = WriteBatch::from(Command::SetRegister { name: "b", value: Some(b"") });
+        heartbeat.may_use_reserve = true;
+        journal.replica.propose(0, u64::MAX, &heartbeat).unwrap();
+    }
+
+    #[test]
     fn backlog_ends_the_wait_for_a_peer_in_a_bucket() {
         let (mut journal, value) = (SlowUploads::new(1, JournalProfile::Bucket), vec![0; 30_000]);
         let write = Command::SetRegister { name: "test", value: Some(&value) }.into();

@@ -361,11 +361,13 @@ impl SegmentTracker {
         next - self.list.end_position()
     }
 
-    /// Returns how many segments the commands after the frozen state would fill.
-    pub(crate) fn queued_segments(&self) -> CommandVolume {
+    /// Returns how many segments the commands after the frozen state would fill, together with
+    /// `pending_bytes` of further commands.
+    pub(crate) fn queued_segments(&self, pending_bytes: u64) -> CommandVolume {
         let (CommandVolume { all, without_payloads }, size) =
             (self.open_bytes, self.limits.bytes.max(1));
-        CommandVolume { all: all / size, without_payloads: without_payloads / size }
+        let [all, without_payloads] = [all, without_payloads].map(|it| (it + pending_bytes) / size);
+        CommandVolume { all, without_payloads }
     }
 
     /// Returns the frozen segment and its bytes, stamped with `generation`. If the segment is
