@@ -19,10 +19,8 @@ pub mod transactional_read;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::fs::DirBuilder;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::DirBuilderExt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,6 +34,7 @@ use object_store::{
     UpdateVersion, WriteMultipart,
 };
 use straum_engine::ReadError;
+use straum_engine::files::real::create_dir_durably;
 use straum_engine::shared::{BlockingObjectStore, ObjectLocation, PutResponse};
 use tokio::runtime::Handle;
 use url::Url;
@@ -123,8 +122,9 @@ impl Store {
         let inner: Arc<dyn ObjectStore> = match scheme {
             ObjectStoreScheme::Local => {
                 let dir = parsed.to_file_path().map_err(|()| StoreOpenError::UnsupportedUrl)?;
-                // Only the owner may enter it, because it holds records and credentials.
-                DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
+                if !dir.is_dir() {
+                    create_dir_durably(&dir)?;
+                }
                 lock = Some(ConditionalPutLock::new(&dir));
                 base = Path::default(); // The directory is the root.
                 let files = LocalFileSystem::new_with_prefix(&dir)?.with_fsync(true);

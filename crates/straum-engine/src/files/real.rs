@@ -82,8 +82,11 @@ impl RealFileSystem {
 
 /// Creates a directory durably. Fsyncs the parent even if the directory exists, because an earlier
 /// process may have been killed just after creating it. An unreadable parent is skipped, because in
-/// that case Straum did not create the directory.
-fn create_dir_durably(dir: &Path) -> io::Result<()> {
+/// that case Straum did not create the directory. Only the owner may enter a new one.
+///
+/// # Errors
+/// Fails if it or a parent cannot be created or fsynced.
+pub fn create_dir_durably(dir: &Path) -> io::Result<()> {
     let Some(parent) = parent_dir(dir) else { return Ok(()) };
     if dir.is_dir() {
         return match fsync_dir(parent) {
