@@ -108,7 +108,7 @@ impl View {
         let includes_incomplete = extent == Extent::Incomplete;
         let listing = storage.list()?;
         let mut catalog = Catalog::new(storage, &listing)?;
-        let stored_end = catalog.sorted_end()?;
+        let readable_end = catalog.readable_end()?;
         let is_rolled_back = !includes_incomplete && catalog.omit_incomplete()?;
         let (snapshot, mut replay) =
             catalog.newest_snapshot(format, Position::MAX, includes_incomplete)?;
@@ -155,7 +155,7 @@ impl View {
         // Two interrupted runs leave the same anchors as a complete one, but also their segments.
         if let [_, .., fork] = replay.continued_forks[..]
             && !includes_incomplete
-            && (!is_rolled_back || fork >= stored_end)
+            && (!is_rolled_back || fork >= readable_end)
         {
             let problem = "lacks the segments of its last copy or repair";
             replay.handle(JournalItem::Damage(Damage::new("the journal", problem)));
@@ -506,6 +506,16 @@ impl<'a> Catalog<'a> {
     fn sorted_end(&mut self) -> Result<Position> {
         let Some(id) = self.ids.last().copied() else { return Ok(0) };
         Ok(self.get(id)?.map_or(id.0 + 1, |sorted| sorted.trailer.end_position))
+    }
+
+    /// Returns the end of the newest segment whose trailer is intact.
+    fn readable_end(&mut self) -> Result<Position> {
+        for index in (0..self.ids.len()).rev() {
+            if let Some(sorted) = self.get(self.ids[index])? {
+                return Ok(sorted.trailer.end_position);
+            }
+        }
+        Ok(0)
     }
 
     /// Starts a replay from the newest intact snapshot that ends at or before `limit`, or from the

@@ -379,7 +379,7 @@ fn repair_of_a_backup_without_readable_snapshots_can_be_resumed() {
     }
 }
 
-/// Removes fewer than `count` segments from a backup, and truncates up to three more.
+/// Removes fewer than `count` segments from a backup, and truncates up to three more, or the newest.
 fn check_loss_of_newest_segments(backup: &Location, count: usize, versions: [&Contents; 2]) {
     for (removed, truncated) in (1..4 * count).map(|case| (case / 4, case % 4)) {
         println!("{removed} removed, {truncated} truncated");
@@ -387,6 +387,11 @@ fn check_loss_of_newest_segments(backup: &Location, count: usize, versions: [&Co
         let segments = files.iter_mut().filter(|it| it.0.starts_with("segment/"));
         segments.rev().take(truncated).for_each(|(_, bytes)| bytes.truncate(9));
         check_backup(&Location::new(true, &files), versions);
+        if removed > 1 && truncated == 0 {
+            let newest = backup.files().into_iter().rfind(|it| it.0.starts_with("segment/"));
+            files.extend(newest.map(|(name, bytes)| (name, bytes[..9].to_vec())));
+            check_backup(&Location::new(true, &files), versions);
+        }
     }
 }
 
