@@ -332,12 +332,12 @@ mod tests {
         let (mut journal, payload) = (SlowUploads::new(1, JournalProfile::Bucket), [0; 200]);
         (0..3).for_each(|peer| journal.replica.add_peer(0, Peer(peer)));
         let append = Command::Append(Append::new("log", &payload)).into();
+        let quarter = MAX_QUEUED_SEGMENTS * 400_000 / 4 / payload.len() as u64;
 
         let accepted =
-            (0..).take_while(|token| journal.replica.propose(0, *token, &append).is_ok());
+            (0..=quarter).take_while(|token| journal.replica.propose(0, *token, &append).is_ok());
 
-        let quarter = MAX_QUEUED_SEGMENTS * 400_000 / 4 / payload.len() as u64;
-        assert!((quarter * 3 / 4..=quarter).contains(&accepted.last().unwrap()));
+        assert!((quarter * 3 / 4..quarter).contains(&accepted.last().unwrap()));
         let mut heartbeat = WriteBatch::from(Command::SetRegister { name: "b", value: Some(b"") });
         heartbeat.may_use_reserve = true;
         journal.replica.propose(0, u64::MAX, &heartbeat).unwrap();
