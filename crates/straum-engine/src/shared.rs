@@ -80,6 +80,8 @@ pub use snapshot::Snapshot;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use crate::bytes::ByteReader;
 use crate::command::write_batch::WriteBatch;
 use crate::command::{Command, OffsetCommitMode, Outcome};
@@ -864,7 +866,7 @@ impl Replica {
         }
     }
 
-    fn put_object(&mut self, now_ns: u64, location: ObjectLocation, bytes: Arc<[u8]>) {
+    fn put_object(&mut self, now_ns: u64, location: ObjectLocation, bytes: Bytes) {
         self.uploads.put(location, bytes, now_ns, &mut self.latency, &mut self.effects);
     }
 

@@ -180,8 +180,8 @@ impl Store {
     }
 
     /// Creates a data object or a segment, unless it exists.
-    pub async fn put(&self, location: ObjectLocation, bytes: Arc<[u8]>) -> PutResponse {
-        let result = self.put_immutable(location, Bytes::from_owner(bytes)).await;
+    pub async fn put(&self, location: ObjectLocation, bytes: Bytes) -> PutResponse {
+        let result = self.put_immutable(location, bytes).await;
         result.unwrap_or_else(|error| {
             tracing::warn!(store = ?self, path = %location.object_key(), %error, "object storage write failed; produce requests are delayed");
             PutResponse::Unknown

@@ -95,6 +95,10 @@ impl AppliedState {
         self.segments.as_ref()
     }
 
+    pub(super) fn segment_tracker_mut(&mut self) -> Option<&mut SegmentTracker> {
+        self.segments.as_mut()
+    }
+
     /// Returns the number of entries that are not in a listed segment, or 0 if segments are not
     /// used.
     pub(super) fn unsorted_entry_count(&self) -> u64 {

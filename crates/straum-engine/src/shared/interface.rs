@@ -4,6 +4,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use super::applied::AppliedChanges;
 use super::pacing::PacingSettings;
 use super::profile::JournalProfile;
@@ -91,7 +93,7 @@ pub enum Effect {
         /// The location of the object.
         location: ObjectLocation,
         /// The contents of the object.
-        bytes: Arc<[u8]>,
+        bytes: Bytes,
     },
     /// Read an object, and report the result with
     /// [`Replica::handle_get`](super::Replica::handle_get).

@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use super::Effect;
 use super::store_latency::{InFlightRequest, StoreLatency, transfer_ns};
 use crate::objects::location::ObjectLocation;
@@ -60,7 +62,7 @@ impl Proposal {
     fn emit_put(&mut self, effects: &mut Vec<Effect>) {
         self.request.deadline_ns += transfer_ns(self.entry.len());
         let location = ObjectLocation::Entry(self.position);
-        effects.push(Effect::Put { location, bytes: Arc::clone(&self.entry) });
+        effects.push(Effect::Put { location, bytes: Bytes::from_owner(Arc::clone(&self.entry)) });
     }
 
     pub(super) fn handle_created(&self, now_ns: u64, latency: &mut StoreLatency) {

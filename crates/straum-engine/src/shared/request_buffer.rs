@@ -6,7 +6,8 @@
 //! overtake them, unless both append to the same log.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::Arc;
+
+use bytes::Bytes;
 
 use super::local_requests::LocalRequestQueue;
 use super::profile::{JournalProfile, MAX_DATABASE_REQUEST_BYTES};
@@ -241,7 +242,7 @@ impl RequestBuffer {
         now_ns: u64,
         local: &mut LocalRequestQueue,
         slot_of: impl Fn(&str) -> u32,
-        mut put: impl FnMut(ObjectLocation, Arc<[u8]>),
+        mut put: impl FnMut(ObjectLocation, Bytes),
     ) {
         let is_full = self.open.body.len() >= TARGET_OBJECT_BYTES;
         let follower = self.follower.take();
@@ -289,7 +290,7 @@ impl RequestBuffer {
         &mut self,
         requests: &mut BufferedRequests,
         slot_of: impl Fn(&str) -> u32,
-        put: &mut impl FnMut(ObjectLocation, Arc<[u8]>),
+        put: &mut impl FnMut(ObjectLocation, Bytes),
     ) {
         let body = std::mem::take(&mut requests.body);
         let write_batches: Vec<_> = DecodedWriteBatch::decode_all(&body).collect();
@@ -333,7 +334,7 @@ impl RequestBuffer {
         self.object_count = number;
         requests.pending_object = Some(number);
         let location = ObjectLocation::Data { instance: self.instance, number };
-        put(location, Arc::from(object));
+        put(location, object.into());
     }
 }
 

@@ -68,7 +68,7 @@ impl Replica {
             return;
         }
         if !self.profile.has_database() && self.queued_segments().all >= BACKPRESSURE_SEGMENTS {
-            // The whole backlog becomes the next segment, which is in memory three times.
+            // The whole backlog becomes the next segment, which is in memory twice.
             self.expedite_segment_takeover(now_ns);
         }
         match self.segment_upload.stage {
@@ -130,8 +130,10 @@ impl Replica {
             // find a higher generation.
             generation = (self.latency.rng.next() >> 33) as u32;
         }
-        let frozen =
-            self.applied.segment_tracker().and_then(|segments| segments.frozen_segment(generation));
+        let frozen = self
+            .applied
+            .segment_tracker_mut()
+            .and_then(|segments| segments.frozen_segment(generation));
         match frozen {
             Some((sorted, Some(bytes))) => {
                 self.segment_upload.stage = SegmentUploadStage::Uploading(sorted);
@@ -312,6 +314,15 @@ mod tests {
         assert_eq!(journal.run(end_ns - 1), 0);
         assert!(journal.replica.poll().timeout_at_ns <= Some(end_ns));
         assert_eq!(journal.run(end_ns), 3);
+    }
+
+    #[test]
+    fn upload_shares_the_memory_of_the_frozen_segment() {
+        let mut journal = SlowUploads::with_appends(1);
+        journal.run(0);
+        let segments = journal.replica.applied.segment_tracker_mut().unwrap();
+        let (_, bytes) = segments.frozen_segment(1).unwrap();
+        assert!(!bytes.unwrap().is_unique());
     }
 
     #[test]

@@ -7,7 +7,10 @@
 //! upload the same one.
 
 use std::collections::BTreeSet;
+use std::mem;
 use std::sync::{Arc, Mutex};
+
+use bytes::{Bytes, BytesMut};
 
 use crate::bytes::{ByteReader, put_varint};
 use crate::command::{MAX_VALUE_BYTES, RegisterVersion};
@@ -181,7 +184,7 @@ impl SegmentList {
 struct FrozenSegment {
     segment: ListedSegment,
     /// The encoded segment. `None` if it is already in the store.
-    bytes: Option<Vec<u8>>,
+    bytes: Option<Bytes>,
 }
 
 /// Tracks the listed segments and the frozen state as entries are applied.
@@ -257,7 +260,7 @@ impl SegmentTracker {
             self.first_time_ms = state.time_ms;
         }
         self.open_bytes.without_payloads += bytes.without_payloads;
-        self.open_bytes.all += bytes.all + std::mem::take(&mut state.marker_bytes);
+        self.open_bytes.all += bytes.all + mem::take(&mut state.marker_bytes);
         let list_changed =
             state.registers.get(SEGMENT_LIST_REGISTER).map_or(0, |list| list.version)
                 != self.version;
@@ -276,8 +279,9 @@ impl SegmentTracker {
             // Encode the segment immediately. It must include logs that are deleted later, or
             // replicas would assign different slots.
             state.freeze();
-            let (sorted, bytes) = encode_segment(state, header, end);
-            self.set_frozen_segment(state, sorted, Some(bytes));
+            let (sorted, mut bytes) = encode_segment(state, header, end);
+            bytes.shrink_to_fit();
+            self.set_frozen_segment(state, sorted, Some(bytes.into()));
         }
         Ok(list_changed.then(|| self.cold_storage()))
     }
@@ -311,7 +315,7 @@ impl SegmentTracker {
         &mut self,
         state: &mut State,
         sorted: SortedSegment,
-        bytes: Option<Vec<u8>>,
+        bytes: Option<Bytes>,
     ) {
         while !state.release_snapshots(usize::MAX) {}
         let data_objects =
@@ -373,16 +377,19 @@ impl SegmentTracker {
     /// Returns the frozen segment and its bytes, stamped with `generation`. If the segment is
     /// already in the store, returns it unchanged and without bytes.
     pub(crate) fn frozen_segment(
-        &self,
+        &mut self,
         generation: u32,
-    ) -> Option<(SortedSegment, Option<Arc<[u8]>>)> {
-        let FrozenSegment { segment, bytes } = self.frozen.as_ref()?;
+    ) -> Option<(SortedSegment, Option<Bytes>)> {
+        let FrozenSegment { segment, bytes } = self.frozen.as_mut()?;
         let Some(bytes) = bytes else { return Some((segment.sorted, None)) };
         let SortedSegment { header, trailer } = segment.sorted;
         let trailer = SortedTrailer { generation, ..trailer };
-        let (trailer_pos, mut bytes) = (bytes.len() - TRAILER_BYTES, Arc::<[u8]>::from(&**bytes));
-        Arc::make_mut(&mut bytes)[trailer_pos..].copy_from_slice(&trailer.encode(&header));
-        Some((SortedSegment { header, trailer }, Some(bytes)))
+        // This copies the segment only if an earlier upload still has it.
+        let (trailer_pos, mut stamped) =
+            (bytes.len() - TRAILER_BYTES, BytesMut::from(mem::take(bytes)));
+        stamped[trailer_pos..].copy_from_slice(&trailer.encode(&header));
+        *bytes = stamped.freeze();
+        Some((SortedSegment { header, trailer }, Some(bytes.clone())))
     }
 
     /// Returns the segment list with the frozen segment appended.

@@ -2,7 +2,8 @@
 //! bytes at a given location, so the order and number of puts do not matter.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+
+use bytes::Bytes;
 
 use super::store_latency::StoreLatency;
 use super::{Effect, PutResponse};
@@ -15,7 +16,7 @@ pub(super) struct UploadTracker {
 
 #[derive(Debug)]
 struct PendingUpload {
-    bytes: Arc<[u8]>,
+    bytes: Bytes,
     /// The time of the next retry, if one is scheduled.
     retry_at_ns: Option<u64>,
     attempts: u32,
@@ -37,12 +38,12 @@ impl UploadTracker {
     pub(super) fn put(
         &mut self,
         location: ObjectLocation,
-        bytes: Arc<[u8]>,
+        bytes: Bytes,
         now_ns: u64,
         latency: &mut StoreLatency,
         effects: &mut Vec<Effect>,
     ) {
-        effects.push(Effect::Put { location, bytes: Arc::clone(&bytes) });
+        effects.push(Effect::Put { location, bytes: bytes.clone() });
         let retry_at_ns = retry_deadline_ns(location, 1, now_ns, latency);
         self.in_flight.insert(location, PendingUpload { bytes, retry_at_ns, attempts: 1 });
     }
@@ -80,7 +81,7 @@ impl UploadTracker {
             if upload.retry_at_ns.take_if(|at_ns| *at_ns <= now_ns).is_some() {
                 upload.attempts += 1;
                 upload.retry_at_ns = retry_deadline_ns(*location, upload.attempts, now_ns, latency);
-                effects.push(Effect::Put { location: *location, bytes: Arc::clone(&upload.bytes) });
+                effects.push(Effect::Put { location: *location, bytes: upload.bytes.clone() });
             }
         }
     }

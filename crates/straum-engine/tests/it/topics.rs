@@ -144,7 +144,11 @@ impl SharedJournal {
                 let now_ns = self.now_ns;
                 match effect {
                     Effect::Put { location, bytes } => {
-                        self.replica.handle_put(now_ns, location, self.store.put(location, bytes));
+                        self.replica.handle_put(
+                            now_ns,
+                            location,
+                            self.store.put(location, (*bytes).into()),
+                        );
                     }
                     Effect::Get { location } => {
                         let found = self.store.get(location);

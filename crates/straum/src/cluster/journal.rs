@@ -602,9 +602,9 @@ impl SharedJournal {
 
     /// Puts the next entry, and in a bucket then checks that the entry before it still exists. No
     /// later check could tell that the storage was emptied or restored between the two.
-    fn put_entry(&mut self, entry: Arc<[u8]>, now_ns: u64) {
+    fn put_entry(&mut self, entry: Bytes, now_ns: u64) {
         let (store, events) = (self.store.clone(), self.event_sender.clone());
-        let (end, entry) = (self.replica.journal_end(), Bytes::from_owner(entry));
+        let end = self.replica.journal_end();
         let location = ObjectLocation::Entry(end.position);
         if store.profile.has_database() {
             self.runtime.spawn(async move {

@@ -199,7 +199,7 @@ fn object_age_uses_store_clock_not_local_clock() {
     let store = Store::new(Arc::new(inner), Path::default(), None, handle);
     let location = ObjectLocation::Data { instance: 1, number: 1 };
     runtime.block_on(async {
-        assert_eq!(store.put(location, [7].into()).await, PutResponse::Created);
+        assert_eq!(store.put(location, vec![7].into()).await, PutResponse::Created);
         assert_eq!(store.list_older_than(HOUR, |_| false).await.unwrap(), []);
         assert_eq!(store.list_older_than(Duration::ZERO, |_| false).await.unwrap(), [location]);
         assert_eq!(store.list_older_than(Duration::ZERO, |it| it == location).await.unwrap(), []);

@@ -211,7 +211,9 @@ impl Simulation {
             self.read_barriers.extend(output.read_barriers.into_iter().map(|token| (from, token)));
             for effect in output.effects {
                 self.transmit(match effect {
-                    Effect::Put { location, bytes } => Packet::Put { from, location, bytes },
+                    Effect::Put { location, bytes } => {
+                        Packet::Put { from, location, bytes: Arc::from(&*bytes) }
+                    }
                     Effect::Get { location } => {
                         Packet::Get { from, location, requested_at_ns: self.now_ns }
                     }

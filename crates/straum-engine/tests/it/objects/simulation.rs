@@ -353,7 +353,9 @@ impl Simulation {
         }
         for effect in effects {
             match effect {
-                Effect::Put { location, bytes } => self.send_put(node, location, bytes),
+                Effect::Put { location, bytes } => {
+                    self.send_put(node, location, Arc::from(&*bytes))
+                }
                 Effect::Get { location } if self.is_partitioned(node) => {
                     let requested_at_ns = self.now_ns;
                     let unknown =
