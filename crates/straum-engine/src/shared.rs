@@ -119,9 +119,9 @@ pub const MAX_REQUEST_BYTES: usize = 8 << 20;
 /// A local read triggers a refresh if the end of the journal was last confirmed this long ago.
 const REFRESH_AFTER_NS: u64 = 200 * MILLISECOND_NS;
 
-/// Appends are rejected while this many segments wait behind the one that is being uploaded.
-/// Other commands have a budget of the same size.
-const MAX_QUEUED_SEGMENTS: u64 = 8;
+/// Appends are rejected while the commands in memory would fill this many segments, besides the one
+/// that is being uploaded. Other commands have a budget of the same size.
+const MAX_BACKLOG_SEGMENTS: u64 = 8;
 
 /// The timeout for a forwarded commit group is this many round trips, up to the maximum.
 const MAX_FORWARD_TIMEOUT_NS: u64 = 2 * SECOND_NS;
@@ -336,9 +336,9 @@ impl Replica {
             return false;
         };
         let pending_bytes = buffer.flushed_bytes() + self.local_requests.queued_bytes();
-        let queued = segments.queued_segments(((1 + self.peers.count()) * pending_bytes) as u64);
-        queued.without_payloads >= MAX_QUEUED_SEGMENTS
-            || queued.all >= MAX_QUEUED_SEGMENTS && has_appends()
+        let backlog = segments.backlog_segments(((1 + self.peers.count()) * pending_bytes) as u64);
+        backlog.without_payloads >= MAX_BACKLOG_SEGMENTS
+            || backlog.all >= MAX_BACKLOG_SEGMENTS && has_appends()
     }
 
     /// Returns the size of the segment list, and its limit.
@@ -351,17 +351,17 @@ impl Replica {
     /// that sorting takes priority.
     pub fn has_sorting_backlog(&self) -> bool {
         self.applied.unsorted_entry_count() >= self.retained_entries / 2
-            || self.queued_segments().without_payloads >= MAX_QUEUED_SEGMENTS
+            || self.backlog_segments().without_payloads >= MAX_BACKLOG_SEGMENTS
     }
 
     /// Returns whether that backlog is too large for more payloads. Other commands may still be
     /// accepted, so that a cluster stays intact while its object storage is down.
     pub fn rejects_appends(&self) -> bool {
-        self.has_sorting_backlog() || self.queued_segments().all >= MAX_QUEUED_SEGMENTS
+        self.has_sorting_backlog() || self.backlog_segments().all >= MAX_BACKLOG_SEGMENTS
     }
 
-    fn queued_segments(&self) -> CommandVolume {
-        self.applied.segment_tracker().map(|it| it.queued_segments(0)).unwrap_or_default()
+    fn backlog_segments(&self) -> CommandVolume {
+        self.applied.segment_tracker().map(|it| it.backlog_segments(0)).unwrap_or_default()
     }
 
     /// Returns whether a command is a no-op regardless of any entries that are not yet applied.

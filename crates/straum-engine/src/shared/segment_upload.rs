@@ -5,7 +5,7 @@
 use super::format::CommitGroup;
 use super::rewriting::segment_location;
 use super::segments::{SEGMENT_LIST_REGISTER, SegmentList, SegmentTracker};
-use super::{MAX_QUEUED_SEGMENTS, MILLISECOND_NS, PutResponse, Replica};
+use super::{MAX_BACKLOG_SEGMENTS, MILLISECOND_NS, PutResponse, Replica};
 use crate::command::write_batch::WriteBatch;
 use crate::command::{Command, MAX_VALUE_BYTES, RegisterVersion};
 use crate::objects::location::ObjectLocation;
@@ -67,7 +67,7 @@ impl Replica {
         if frozen.is_none() {
             return;
         }
-        if !self.profile.has_database() && self.queued_segments().all >= BACKPRESSURE_SEGMENTS {
+        if !self.profile.has_database() && self.queued_segments() >= BACKPRESSURE_SEGMENTS {
             // The whole backlog becomes the next segment, which is in memory twice.
             self.expedite_segment_takeover(now_ns);
         }
@@ -94,10 +94,13 @@ impl Replica {
     /// and wait again once new ones are rejected.
     fn needs_backpressure(&mut self, now_ns: u64) -> bool {
         let end_ns = now_ns + self.upload_timeout_ns();
-        let queued = self.queued_segments().all;
-        queued >= MAX_QUEUED_SEGMENTS
-            || queued >= BACKPRESSURE_SEGMENTS
+        self.backlog_segments().all >= MAX_BACKLOG_SEGMENTS
+            || self.queued_segments() >= BACKPRESSURE_SEGMENTS
                 && now_ns < *self.segment_upload.backpressure_end_ns.get_or_insert(end_ns)
+    }
+
+    fn queued_segments(&self) -> u64 {
+        self.applied.segment_tracker().map_or(0, SegmentTracker::queued_segments)
     }
 
     fn upload_timeout_ns(&self) -> u64 {
@@ -301,7 +304,7 @@ mod tests {
         while let Some(location) = journal.uploading.take() {
             journal.replica.handle_put(0, location, PutResponse::Created);
             completed += journal.run(0);
-            assert!(journal.replica.queued_segments().all <= BACKPRESSURE_SEGMENTS);
+            assert!(journal.replica.queued_segments() <= BACKPRESSURE_SEGMENTS);
         }
         assert_eq!(completed, 20);
     }
@@ -314,6 +317,20 @@ mod tests {
         assert_eq!(journal.run(end_ns - 1), 0);
         assert!(journal.replica.poll().timeout_at_ns <= Some(end_ns));
         assert_eq!(journal.run(end_ns), 3);
+    }
+
+    #[test]
+    fn backlog_still_counts_while_it_is_being_uploaded() {
+        let mut journal = SlowUploads::with_appends(20);
+        let mut completed = journal.run(0);
+        let later_ns = journal.replica.upload_timeout_ns();
+        completed += journal.run(later_ns);
+        assert!((8..=9).contains(&completed), "{completed}");
+
+        let location = journal.uploading.take().unwrap();
+        journal.replica.handle_put(later_ns, location, PutResponse::Created);
+
+        assert_eq!(journal.run(later_ns) + journal.run(4 * later_ns), 1);
     }
 
     #[test]
@@ -335,7 +352,7 @@ mod tests {
             journal.replica.propose(now_ns, token, &write).is_err()
         });
         assert!(is_rejected);
-        assert_eq!(journal.replica.queued_segments().all, MAX_QUEUED_SEGMENTS);
+        assert_eq!(journal.replica.backlog_segments().all, MAX_BACKLOG_SEGMENTS);
     }
 
     #[test]
@@ -343,7 +360,7 @@ mod tests {
         let (mut journal, payload) = (SlowUploads::new(1, JournalProfile::Bucket), [0; 200]);
         (0..3).for_each(|peer| journal.replica.add_peer(0, Peer(peer)));
         let append = Command::Append(Append::new("log", &payload)).into();
-        let quarter = MAX_QUEUED_SEGMENTS * 400_000 / 4 / payload.len() as u64;
+        let quarter = MAX_BACKLOG_SEGMENTS * 400_000 / 4 / payload.len() as u64;
 
         let accepted =
             (0..=quarter).take_while(|token| journal.replica.propose(0, *token, &append).is_ok());
@@ -364,7 +381,7 @@ mod tests {
             journal.replica.propose(now_ns, token, &write).unwrap();
             journal.run(now_ns);
             if let Some(location) = journal.uploading.take() {
-                backlogs.push(journal.replica.queued_segments().all);
+                backlogs.push(journal.replica.queued_segments());
                 journal.replica.handle_put(now_ns, location, PutResponse::AlreadyExists);
             }
         }

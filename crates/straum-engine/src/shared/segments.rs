@@ -185,6 +185,8 @@ struct FrozenSegment {
     segment: ListedSegment,
     /// The encoded segment. `None` if it is already in the store.
     bytes: Option<Bytes>,
+    /// The size of the commands whose payloads are in memory until it is listed, in bytes.
+    command_bytes: CommandVolume,
 }
 
 /// Tracks the listed segments and the frozen state as entries are applied.
@@ -327,10 +329,10 @@ impl SegmentTracker {
         });
         let data_objects: Vec<_> = data_objects.collect();
         let segment = ListedSegment { sorted, is_packed: data_objects.is_empty(), data_objects };
-        self.frozen = Some(FrozenSegment { segment, bytes });
+        let command_bytes = mem::take(&mut self.open_bytes);
+        self.frozen = Some(FrozenSegment { segment, bytes, command_bytes });
         self.first_position = sorted.trailer.end_position;
         self.previous_checksum = sorted.trailer.last_checksum;
-        self.open_bytes = CommandVolume::default();
         self.state_bytes = sorted.trailer.index_pos.saturating_sub(sorted.trailer.state_pos);
     }
 
@@ -365,13 +367,21 @@ impl SegmentTracker {
         next - self.list.end_position()
     }
 
-    /// Returns how many segments the commands after the frozen state would fill, together with
-    /// `pending_bytes` of further commands.
-    pub(crate) fn queued_segments(&self, pending_bytes: u64) -> CommandVolume {
-        let (CommandVolume { all, without_payloads }, size) =
-            (self.open_bytes, self.limits.bytes.max(1));
-        let [all, without_payloads] = [all, without_payloads].map(|it| (it + pending_bytes) / size);
-        CommandVolume { all, without_payloads }
+    /// Returns how many segments the commands after the frozen state would fill.
+    pub(crate) fn queued_segments(&self) -> u64 {
+        self.open_bytes.all / self.limits.bytes.max(1)
+    }
+
+    /// Returns how many segments, beyond an ordinary frozen one, the commands in memory would fill
+    /// together with `pending_bytes` of further commands.
+    pub(crate) fn backlog_segments(&self, pending_bytes: u64) -> CommandVolume {
+        let (open, size) = (self.open_bytes, self.limits.bytes.max(1));
+        let frozen = self.frozen.as_ref().map(|frozen| frozen.command_bytes).unwrap_or_default();
+        let count = |frozen: u64, open| (frozen.saturating_sub(size) + open + pending_bytes) / size;
+        CommandVolume {
+            all: count(frozen.all, open.all),
+            without_payloads: count(frozen.without_payloads, open.without_payloads),
+        }
     }
 
     /// Returns the frozen segment and its bytes, stamped with `generation`. If the segment is
@@ -380,7 +390,7 @@ impl SegmentTracker {
         &mut self,
         generation: u32,
     ) -> Option<(SortedSegment, Option<Bytes>)> {
-        let FrozenSegment { segment, bytes } = self.frozen.as_mut()?;
+        let FrozenSegment { segment, bytes, .. } = self.frozen.as_mut()?;
         let Some(bytes) = bytes else { return Some((segment.sorted, None)) };
         let SortedSegment { header, trailer } = segment.sorted;
         let trailer = SortedTrailer { generation, ..trailer };
