@@ -214,6 +214,12 @@ impl<'a> Replay<'a> {
         }
     }
 
+    /// Reports damage after which the extent of the journal is unknown.
+    pub(super) fn lose_end(&mut self, damage: Damage) {
+        self.handle(JournalItem::Damage(damage));
+        self.handle(JournalItem::OpenEnd);
+    }
+
     /// Declares that the state lacks the effects of some entries.
     pub(super) fn degrade(&mut self) {
         (self.is_degraded, self.stale_version) = (true, self.state.last_version);

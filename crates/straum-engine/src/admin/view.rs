@@ -158,21 +158,18 @@ impl View {
             && (!is_rolled_back || fork >= readable_end)
         {
             let problem = "lacks the segments of its last copy or repair";
-            replay.handle(JournalItem::Damage(Damage::new("the journal", problem)));
-            replay.handle(JournalItem::OpenEnd);
+            replay.lose_end(Damage::new("the journal", problem));
         }
         if let Storage::Bucket(bucket) = storage
             && let Some(reason) = bucket.halt_reason().map_err(io_error("entry/"))?
         {
             let problem = format!("needs a repair because {reason}");
-            replay.handle(JournalItem::Damage(Damage::new("the journal", problem)));
-            replay.handle(JournalItem::OpenEnd);
+            replay.lose_end(Damage::new("the journal", problem));
         }
         // A WAL segment is sorted only once it has a successor, but it may outlast that.
         if listing.wal_segments.last().is_some_and(|last| *last < sorted_end) {
             let name = wal_segment_name(replay.end.position.max(sorted_end));
-            replay.handle(JournalItem::Damage(Damage::new(name, "is missing")));
-            replay.handle(JournalItem::OpenEnd);
+            replay.lose_end(Damage::new(name, "is missing"));
         }
         if extent == Extent::Truncated || catalog.may_end_early(&parts, &replay.state, is_exact)? {
             replay.handle(JournalItem::OpenEnd);
