@@ -160,17 +160,7 @@ impl View {
             let problem = "lacks the segments of its last copy or repair";
             replay.lose_end(Damage::new("the journal", problem));
         }
-        if let Storage::Bucket(bucket) = storage
-            && let Some(reason) = bucket.halt_reason().map_err(io_error("entry/"))?
-        {
-            let problem = format!("needs a repair because {reason}");
-            replay.lose_end(Damage::new("the journal", problem));
-        }
-        // A WAL segment is sorted only once it has a successor, but it may outlast that.
-        if listing.wal_segments.last().is_some_and(|last| *last < sorted_end) {
-            let name = wal_segment_name(replay.end.position.max(sorted_end));
-            replay.lose_end(Damage::new(name, "is missing"));
-        }
+        catalog.check_end(&mut replay, sorted_end)?;
         if extent == Extent::Truncated || catalog.may_end_early(&parts, &replay.state, is_exact)? {
             replay.handle(JournalItem::OpenEnd);
         }
@@ -618,6 +608,23 @@ impl<'a> Catalog<'a> {
         };
         let fork = !previous.trailer.last_checksum;
         Ok(!decode_entry(&bytes, first).is_ok_and(|(_, entry)| entry.predecessor.checksum == fork))
+    }
+
+    /// Reports a journal that brokers have found to have lost its end, or whose last WAL segment is
+    /// missing.
+    fn check_end(&self, replay: &mut Replay<'_>, sorted_end: Position) -> Result<()> {
+        if let Storage::Bucket(bucket) = self.storage
+            && let Some(reason) = bucket.halt_reason().map_err(io_error("entry/"))?
+        {
+            let problem = format!("needs a repair because {reason}");
+            replay.lose_end(Damage::new("the journal", problem));
+        }
+        // A WAL segment is sorted only once it has a successor, but it may outlast that.
+        if self.listing.wal_segments.last().is_some_and(|last| *last < sorted_end) {
+            let name = wal_segment_name(replay.end.position.max(sorted_end));
+            replay.lose_end(Damage::new(name, "is missing"));
+        }
+        Ok(())
     }
 
     /// Checks that a bucket's journal ends with its newest snapshot, and was not cut off there.
