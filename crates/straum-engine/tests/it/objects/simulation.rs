@@ -354,7 +354,7 @@ impl Simulation {
         for effect in effects {
             match effect {
                 Effect::Put { location, bytes } => {
-                    self.send_put(node, location, Arc::from(&*bytes))
+                    self.send_put(node, location, Arc::from(&*bytes));
                 }
                 Effect::Get { location } if self.is_partitioned(node) => {
                     let requested_at_ns = self.now_ns;
