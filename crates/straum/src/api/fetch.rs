@@ -61,7 +61,7 @@ const MAX_ELEMENTS_PER_JOB: usize = 1_000;
 const PLANNED_PARTITION_BYTES: usize = 448;
 
 /// The memory of an aborted transaction in a response, in bytes.
-const ABORTED_BYTES: usize = 48;
+pub(super) const ABORTED_BYTES: usize = 48;
 
 /// The maximum number of partitions that a request reads from object storage at once.
 const MAX_REMOTE_READS: usize = 128;

@@ -33,7 +33,7 @@ use super::call::{
 };
 use super::decompression::run_decompression;
 use super::error_codes::ResponseErrors;
-use super::fetch::{MAX_FETCH_BYTES, MAX_WAIT, MIN_FETCH_BYTES};
+use super::fetch::{ABORTED_BYTES, MAX_FETCH_BYTES, MAX_WAIT, MIN_FETCH_BYTES};
 use super::throttle::Quota;
 use super::{remote_prefetch, size_limited_write_batch, to_error_code};
 use crate::auth::authorizer::Authorizer;
@@ -59,6 +59,9 @@ const PARTITION_BYTES: usize = 384;
 
 /// The memory for each acknowledgement type in a request, which may become a range, in bytes.
 const ACKNOWLEDGEMENT_BYTES: usize = 64;
+
+/// The number of aborted transactions that a read may list without reserving memory.
+const UNRESERVED_ABORTED: usize = 64;
 
 /// The number of partitions that one job examines.
 const MAX_PARTITIONS_PER_JOB: usize = 256;
@@ -863,9 +866,20 @@ async fn read_and_select(
     held_bytes: usize,
 ) -> Result<Result<Selection, ResponseError>, CloseConnection> {
     let (memory, is_remote) = (&call.scope.memory, read.is_remote());
-    let fetched = if read.needs_io() { run_blocking(|| read.fetch()).await? } else { read.fetch() };
-    let (payloads, aborted) = match fetched {
-        Ok(fetched) => fetched,
+    let (needs_io, scope) = (read.needs_io(), Arc::clone(&call.scope));
+    // The list is dropped on the thread that made it, or the lists of waiting tasks would pile up.
+    let reserve = move |(payloads, aborted): (_, Vec<_>)| {
+        let bytes = aborted.len().saturating_sub(UNRESERVED_ABORTED) * ABORTED_BYTES;
+        scope.memory.try_grow(bytes).then_some((payloads, aborted, bytes))
+    };
+    let fetch = || read.fetch().map(reserve);
+    let fetched = if needs_io { run_blocking(fetch).await? } else { fetch() };
+    let (payloads, aborted, aborted_bytes) = match fetched {
+        Ok(Some(fetched)) => fetched,
+        Ok(None) => {
+            memory.resize(held_bytes);
+            return Ok(Ok(selection)); // The next attempt may find memory.
+        }
         Err(error) => {
             call.server.broker.health().report_corruption(&error);
             tracing::error!(topic = &*topic.name, %error, "failed to read records");
@@ -878,7 +892,7 @@ async fn read_and_select(
     let selection = if payloads.iter().any(|stored| is_sparse(&stored)) {
         // The estimate may have been all that one request can have.
         let read_bytes: usize = payloads.iter().map(|stored| stored.bytes.len()).sum();
-        memory.resize(memory.bytes().min(held_bytes + 2 * read_bytes));
+        memory.resize(memory.bytes().min(held_bytes + 2 * read_bytes + aborted_bytes));
         let select = move |decompressor: &_| {
             selection.clone().select(&payloads, aborted.clone(), decompressor)
         };

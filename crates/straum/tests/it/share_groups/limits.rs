@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::membership::heartbeat;
 use super::queue::{ACCEPT, OFFSET_RESET, Queue, RELEASE, RENEW, acquired, partition};
 use crate::authorization::{ADMIN, ALICE, allow, delete_acls, topic_resource};
+use crate::client_scenarios::delete_records;
 use crate::common::{
     Client, NON_IDEMPOTENT, batch, compressed_batch, enforce_acls, group_id, in_memory_server,
     open_broker, produce_request, server_with_super_user, start_server, str_bytes,
@@ -31,6 +32,7 @@ use crate::process::SmallDisk;
 use crate::quotas::alter_request;
 use crate::simulated::Simulation;
 use crate::simulated::requests::create_partitions;
+use crate::transactions::TxnProducer;
 use crate::write_path::run_in_every_mode;
 
 #[tokio::test]
@@ -257,6 +259,33 @@ async fn lookups_of_one_request_do_not_wait_for_each_others_memory() {
     let held = memory.open_account("other".into(), 1).empty_reservation();
     held.resize(memory.capacity_bytes() - (22 << 20));
     assert_eq!(queue.consumer(0, "a").await.poll().await, [(0, 1, 1)]);
+}
+
+#[tokio::test]
+async fn long_list_of_aborted_transactions_is_not_kept_without_memory() {
+    let mut queue = Queue::create(&[small_server()], 0).await;
+    queue.set("share.isolation.level", "read_committed").await;
+    let mut producers = Vec::new();
+    for id in 0..10_000 {
+        let mut producer = TxnProducer::new(&mut queue.admin, id.to_string().leak(), 2).await;
+        producer.send(&mut queue.admin, "t", "v").await;
+        producers.push(producer);
+    }
+    queue.produce(1).await;
+    for mut producer in producers {
+        assert_eq!(producer.end_txn(&mut queue.admin, false).await, 0);
+    }
+    assert_eq!(delete_records(&mut queue.admin, "t", 10_000).await.0, 0);
+    let mut a = queue.consumer(0, "a").await;
+    a.max_records = 1;
+    let memory = &queue.servers[0].limits.memory;
+    let hog = memory.open_account("hog".into(), 1).empty_reservation();
+
+    hog.resize(memory.capacity_bytes() - memory.usage().used_bytes - 400_000);
+    assert_eq!(a.try_poll().await, []);
+    hog.resize(0);
+
+    assert_eq!(a.poll().await, [(10_000, 10_000, 1)]);
 }
 
 #[tokio::test]
