@@ -108,7 +108,6 @@ impl View {
         let includes_incomplete = extent == Extent::Incomplete;
         let listing = storage.list()?;
         let mut catalog = Catalog::new(storage, &listing)?;
-        let readable_end = catalog.readable_end()?;
         let is_rolled_back = !includes_incomplete && catalog.omit_incomplete()?;
         let (snapshot, mut replay) =
             catalog.newest_snapshot(format, Position::MAX, includes_incomplete)?;
@@ -152,11 +151,7 @@ impl View {
         } else if replay.end == start && start.position > 0 {
             catalog.check_last_entry(&mut replay)?;
         }
-        // Two interrupted runs leave the same anchors as a complete one, but also their segments.
-        if let [_, .., fork] = replay.continued_forks[..]
-            && !includes_incomplete
-            && (!is_rolled_back || fork >= readable_end)
-        {
+        if !includes_incomplete && catalog.has_lost_run(&replay.continued_forks)? {
             let problem = "lacks the segments of its last copy or repair";
             replay.lose_end(Damage::new("the journal", problem));
         }
@@ -495,14 +490,20 @@ impl<'a> Catalog<'a> {
         Ok(self.get(id)?.map_or(id.0 + 1, |sorted| sorted.trailer.end_position))
     }
 
-    /// Returns the end of the newest segment whose trailer is intact.
-    fn readable_end(&mut self) -> Result<Position> {
-        for index in (0..self.ids.len()).rev() {
-            if let Some(sorted) = self.get(self.ids[index])? {
-                return Ok(sorted.trailer.end_position);
+    /// Returns whether the [continued forks](Replay::continued_forks) after a snapshot show that a
+    /// later run has completed. Interrupted runs leave the same anchors, but each of their forks is
+    /// covered by an incomplete segment.
+    fn has_lost_run(&mut self, forks: &[Position]) -> Result<bool> {
+        'forks: for fork in forks.iter().skip(1) {
+            for (id, _) in self.listing.segments.iter().rev().filter(|(id, _)| id.0 <= *fork) {
+                let trailer = self.get(*id)?.map(|sorted| sorted.trailer);
+                if trailer.is_some_and(|it| it.is_incomplete && it.end_position > *fork) {
+                    continue 'forks;
+                }
             }
+            return Ok(true);
         }
-        Ok(0)
+        Ok(false)
     }
 
     /// Starts a replay from the newest intact snapshot that ends at or before `limit`, or from the

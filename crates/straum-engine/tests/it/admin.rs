@@ -360,6 +360,25 @@ fn campaign_on_backups() {
 }
 
 #[test]
+fn interrupted_run_does_not_hide_that_a_mirror_has_lost_the_snapshots_before_it() {
+    let (source, mut journal, mut workload) = populate(false, 3, 0);
+    let (backup, mut files) = (Location::new(true, &Files::new()), Files::new());
+    for _ in 0..2 {
+        workload.run(&mut journal, 10);
+        copy(&source, &backup).unwrap();
+        files.extend(backup.files());
+    }
+    let segments = files.keys().filter(|name| name.starts_with("segment/"));
+    let snapshots: Vec<_> = segments.rev().take(2).cloned().collect();
+    backup.fail_after_writes(2);
+    copy(&source, &backup).unwrap_err();
+    files.extend(backup.files());
+    files.retain(|name, _| !snapshots.contains(name));
+
+    check_backup(&Location::new(true, &files), [&journal.contents(); 2]);
+}
+
+#[test]
 fn repair_of_a_backup_without_readable_snapshots_can_be_resumed() {
     let (source, mut journal, _) = populate(false, 14, 0);
     journal.append(&topic_log(1, 0), b"p0");
