@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::error::Error;
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -17,8 +17,10 @@ use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Body, Frame};
 use hyper::{Method, StatusCode};
+use object_store::PutPayload;
 use object_store::client::{
-    HttpClient, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody, HttpService,
+    HttpClient, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse,
+    HttpResponseBody, HttpService,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout};
@@ -69,13 +71,46 @@ const HEDGE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// provider's client resumes them after an error.
 const MAX_BUFFERED_BYTES: u64 = 8 << 20;
 
+/// The size of the frames of an upload, in bytes. An abandoned attempt still sends the frames that
+/// the HTTP client has taken, and keeps the whole body in memory until then.
+const UPLOAD_FRAME_BYTES: usize = 128 << 10;
+
+/// Uploads larger than [`LARGE_UPLOAD_BYTES`] wait while abandoned ones keep this many bytes in
+/// memory. A connection that hangs keeps its body until the kernel closes it, after 30 seconds.
+const MAX_ABANDONED_BYTES: usize = 48 << 20;
+
+/// More than a journal entry or a data object usually has, and less than a full segment.
+const LARGE_UPLOAD_BYTES: usize = 5 << 20;
+
 /// An HTTP client that applies the request policy to another.
 #[derive(Debug)]
 pub struct RetryingClient {
     client: HttpClient,
     history: Mutex<HashMap<StoreRequestKind, History>>,
     hedge_budget: Semaphore,
+    /// The bodies of uploads that have returned or were canceled.
+    ended_uploads: Mutex<Vec<Weak<Bytes>>>,
     metrics: Metrics,
+}
+
+/// A part of an upload's body. Its frames share it, so that it is known when the last is dropped.
+struct BodyPart(Arc<Bytes>);
+
+impl AsRef<[u8]> for BodyPart {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+/// Adds the parts of a body to [`RetryingClient::ended_uploads`] when it is dropped.
+struct UploadGuard<'a>(&'a RetryingClient, Vec<Weak<Bytes>>);
+
+impl Drop for UploadGuard<'_> {
+    fn drop(&mut self) {
+        let mut ended = self.0.ended_uploads.lock().unwrap_or_else(PoisonError::into_inner);
+        ended.retain(|part| part.strong_count() > 0);
+        ended.append(&mut self.1);
+    }
 }
 
 /// The recent attempts of one kind of request.
@@ -108,12 +143,45 @@ impl RetryingClient {
     /// Wraps a client that makes one attempt per request.
     pub fn new(client: HttpClient, metrics: Metrics) -> Self {
         let hedge_budget = Semaphore::new(HEDGE_PERMITS);
-        Self { client, history: Mutex::default(), hedge_budget, metrics }
+        Self {
+            client,
+            history: Mutex::default(),
+            hedge_budget,
+            ended_uploads: Mutex::default(),
+            metrics,
+        }
     }
 
     fn with_history<T>(&self, request: &Request, access: impl FnOnce(&mut History) -> T) -> T {
         let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
         access(history.entry(request.kind).or_default())
+    }
+
+    fn abandoned_bytes(&self) -> usize {
+        let ended = self.ended_uploads.lock().unwrap_or_else(PoisonError::into_inner);
+        ended.iter().filter_map(Weak::upgrade).map(|part| part.len()).sum()
+    }
+
+    /// Waits until a put may start, and splits its payload into frames without copying it.
+    async fn start_upload(&self, body: &mut HttpRequestBody) -> Result<UploadGuard<'_>, HttpError> {
+        let (mut guard, mut frames) = (UploadGuard(self, Vec::new()), Vec::new());
+        // Other bodies are contiguous, and have no `Content-Length` header yet.
+        if body.as_bytes().is_some() {
+            return Ok(guard);
+        }
+        while body.content_length() > LARGE_UPLOAD_BYTES
+            && self.abandoned_bytes() > MAX_ABANDONED_BYTES
+        {
+            sleep(HEDGE_CHECK_INTERVAL).await;
+        }
+        while let Some(frame) = body.frame().await {
+            let part = Arc::new(frame?.into_data().unwrap_or_default());
+            guard.1.push(Arc::downgrade(&part));
+            let data = Bytes::from_owner(BodyPart(part));
+            frames.extend(data.chunks(UPLOAD_FRAME_BYTES).map(|frame| data.slice_ref(frame)));
+        }
+        *body = PutPayload::from_iter(frames).into();
+        Ok(guard)
     }
 
     async fn send_with_retries(&self, request: &Request) -> Result<HttpResponse, AttemptError> {
@@ -250,7 +318,8 @@ impl RetryingClient {
 
 #[async_trait]
 impl HttpService for RetryingClient {
-    async fn call(&self, http: HttpRequest) -> Result<HttpResponse, HttpError> {
+    async fn call(&self, mut http: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let _upload = self.start_upload(http.body_mut()).await?;
         let (kind, bytes) = (request_kind(&http), http.body().content_length().into());
         let request = Request { http, kind, bytes };
         let error = match self.send_with_retries(&request).await {
@@ -397,4 +466,38 @@ fn watch_body(
 fn with_causes(error: &HttpError) -> String {
     let causes = std::iter::successors(error.source(), |cause| (*cause).source());
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn abandoned_upload_is_not_completed_and_delays_the_next_until_its_memory_is_free() {
+        const UPLOAD_BYTES: usize = 64 << 20;
+        Arc::unwrap_or_clone(crate::crypto::provider()).install_default().ok();
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let http = reqwest::Client::builder().no_proxy().build().unwrap();
+        let client = RetryingClient::new(HttpClient::new(http), Metrics::default());
+        let request = hyper::Request::put(format!("http://{}/", listener.local_addr().unwrap()));
+        let request = request.body(PutPayload::from(vec![0; UPLOAD_BYTES]).into()).unwrap();
+        let receive_first_bytes = async {
+            let (socket, _) = listener.accept().await.unwrap();
+            socket.readable().await.unwrap();
+            socket
+        };
+        let mut socket = tokio::select! {
+            result = client.call(request) => panic!("{:?}", result.err()),
+            socket = receive_first_bytes => socket,
+        };
+
+        let large = || PutPayload::from(vec![0; LARGE_UPLOAD_BYTES + 1]).into();
+        assert!(client.start_upload(&mut large()).now_or_never().is_none());
+        let received_bytes = tokio::io::copy(&mut socket, &mut tokio::io::sink()).await.unwrap();
+
+        assert!(received_bytes < UPLOAD_BYTES as u64 / 2, "{received_bytes}");
+        client.start_upload(&mut large()).await.unwrap();
+    }
 }
