@@ -141,8 +141,8 @@ pub(super) struct Replay<'a> {
     pub(super) first_fork: Option<Position>,
     /// The position of the last one.
     last_fork: Option<Position>,
-    /// The positions of the forks that an ordinary anchor follows. A copy appends that only after it has
-    /// stored the fork's segment, and does so twice in a complete run.
+    /// The positions of the forks that an ordinary anchor follows. A copy appends that only after
+    /// it has stored the fork's segment, and does so twice in a complete run.
     pub(super) continued_forks: Vec<Position>,
     /// The position of the last entry with a `Compact` command, or an earlier one after a gap.
     pub(super) last_compaction: Option<Position>,

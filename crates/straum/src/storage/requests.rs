@@ -471,6 +471,7 @@ fn with_causes(error: &HttpError) -> String {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
+    use tokio::io::AsyncReadExt;
 
     use super::*;
 
@@ -484,8 +485,8 @@ mod tests {
         let request = hyper::Request::put(format!("http://{}/", listener.local_addr().unwrap()));
         let request = request.body(PutPayload::from(vec![0; UPLOAD_BYTES]).into()).unwrap();
         let receive_first_bytes = async {
-            let (socket, _) = listener.accept().await.unwrap();
-            socket.readable().await.unwrap();
+            let (mut socket, _) = listener.accept().await.unwrap();
+            socket.read_exact(&mut [0; 1_000]).await.unwrap();
             socket
         };
         let mut socket = tokio::select! {
