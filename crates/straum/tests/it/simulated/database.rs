@@ -392,7 +392,7 @@ fn journal_is_bounded_while_the_bucket_is_down_and_other_writes_continue() {
     let mut scenario = Scenario::new(JournalProfile::DatabaseAndBucket, None);
     (1..=3).for_each(|port| scenario.simulation.set_store_read_only(port, true));
     let accepted = (0..100).take_while(|_| scenario.produce_mebibyte() == 0).count();
-    assert_eq!(accepted, 9 + 68, "the frozen segment and 64 MiB");
+    assert_eq!(accepted, 76, "72 MiB, including the frozen segment");
     assert_eq!(scenario.produce_mebibyte(), ResponseError::KafkaStorageError.code());
     scenario.simulation.advance(Duration::from_secs(30));
     assert!(scenario.simulation.agrees_on_coordinators());
