@@ -336,7 +336,8 @@ impl Replica {
             return false;
         };
         let pending_bytes = buffer.flushed_bytes() + self.local_requests.queued_bytes();
-        let backlog = segments.backlog_segments(((1 + self.peers.count()) * pending_bytes) as u64);
+        let replica_count = 1 + self.peers.active_count();
+        let backlog = segments.backlog_segments((replica_count * pending_bytes) as u64);
         backlog.without_payloads >= MAX_BACKLOG_SEGMENTS
             || backlog.all >= MAX_BACKLOG_SEGMENTS && has_appends()
     }
@@ -935,7 +936,7 @@ impl Replica {
         let linger_ns = self.request_buffer.as_ref().map_or(0, RequestBuffer::entry_interval_ns);
         // A replica without peers has no forwarded commit groups to wait for.
         let round_trip_ns =
-            if self.peers.any_active() { self.latency.round_trip.mean_ns } else { 0 };
+            if self.peers.active_count() > 0 { self.latency.round_trip.mean_ns } else { 0 };
         let waits_ns = 2 * (self.pacer.max_wait_ns(round_trip_ns) + linger_ns);
         let max_age_ns = self.latency.round_trip.typical_ns() + waits_ns;
         let combiner = self.peers.combiner(now_ns, max_age_ns);

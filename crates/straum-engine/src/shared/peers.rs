@@ -69,12 +69,8 @@ impl PeerTracker {
         active.map(|(index, _)| Peer(index)).collect()
     }
 
-    pub(super) fn count(&self) -> usize {
+    pub(super) fn active_count(&self) -> usize {
         self.states.iter().filter(|state| state.is_active).count()
-    }
-
-    pub(super) fn any_active(&self) -> bool {
-        self.states.iter().any(|state| state.is_active)
     }
 
     fn get_mut(&mut self, peer: Peer) -> Option<&mut PeerState> {

@@ -269,6 +269,7 @@ impl RequestBuffer {
         let original_bytes =
             || self.flushed.iter().map(|requests| requests.original_bytes).sum::<usize>();
         debug_assert_eq!(self.buffered_bytes, self.open.body.len() + original_bytes());
+        debug_assert_eq!(self.flushed_bytes, self.flushed.iter().map(|it| it.body.len()).sum());
     }
 
     /// Removes the first flushed requests that wait for neither an upload nor earlier requests.

@@ -325,7 +325,7 @@ mod tests {
         let mut completed = journal.run(0);
         let later_ns = journal.replica.upload_timeout_ns();
         completed += journal.run(later_ns);
-        assert!((8..=9).contains(&completed), "{completed}");
+        assert_eq!(completed, 9);
 
         let location = journal.uploading.take().unwrap();
         journal.replica.handle_put(later_ns, location, PutResponse::Created);

@@ -10,8 +10,8 @@ const SLOTS: u64 = 1_024;
 /// The number of consecutive slots in which a user looks for one of its own.
 const PROBES: u64 = 8;
 
-/// A value for each user. A slot belongs to its first user for good, so once there have been
-/// hundreds of users, later ones may share a value with another.
+/// A value for each user. Slots are never released, so once there have been hundreds of users,
+/// later ones may share a value with another.
 #[derive(Debug)]
 pub struct PerUser<T>(Vec<Slot<T>>);
 
