@@ -151,7 +151,7 @@ impl View {
         } else if replay.end == start && start.position > 0 {
             catalog.check_last_entry(&mut replay)?;
         }
-        if !includes_incomplete && catalog.has_lost_run(&replay.continued_forks)? {
+        if catalog.has_lost_run(snapshot, &replay.continued_forks)? {
             let problem = "lacks the segments of its last copy or repair";
             replay.lose_end(Damage::new("the journal", problem));
         }
@@ -490,11 +490,17 @@ impl<'a> Catalog<'a> {
         Ok(self.get(id)?.map_or(id.0 + 1, |sorted| sorted.trailer.end_position))
     }
 
-    /// Returns whether the [continued forks](Replay::continued_forks) after a snapshot show that a
-    /// later run has completed. Interrupted runs leave the same anchors, but each of their forks is
+    /// Returns whether the [continued forks](Replay::continued_forks) after `snapshot` show that a
+    /// run has completed since. Interrupted runs leave the same anchors, but each of their forks is
     /// covered by an incomplete segment.
-    fn has_lost_run(&mut self, forks: &[Position]) -> Result<bool> {
-        'forks: for fork in forks.iter().skip(1) {
+    fn has_lost_run(
+        &mut self,
+        snapshot: Option<SortedSegment>,
+        forks: &[Position],
+    ) -> Result<bool> {
+        // A run's first fork does not show that it completed. That precedes an incomplete snapshot.
+        let is_within_run = snapshot.is_some_and(|it| it.trailer.is_incomplete);
+        'forks: for fork in forks.iter().skip(usize::from(!is_within_run)) {
             for (id, _) in self.listing.segments.iter().rev().filter(|(id, _)| id.0 <= *fork) {
                 let trailer = self.get(*id)?.map(|sorted| sorted.trailer);
                 if trailer.is_some_and(|it| it.is_incomplete && it.end_position > *fork) {

@@ -362,20 +362,27 @@ fn campaign_on_backups() {
 #[test]
 fn interrupted_run_does_not_hide_that_a_mirror_has_lost_the_snapshots_before_it() {
     let (source, mut journal, mut workload) = populate(false, 3, 0);
-    let (backup, mut files) = (Location::new(true, &Files::new()), Files::new());
+    let (backup, mut mirror) = (Location::new(true, &Files::new()), Files::new());
     for _ in 0..2 {
         workload.run(&mut journal, 10);
         copy(&source, &backup).unwrap();
-        files.extend(backup.files());
+        mirror.extend(backup.files());
     }
-    let segments = files.keys().filter(|name| name.starts_with("segment/"));
+    let segments = mirror.keys().filter(|name| name.starts_with("segment/"));
     let snapshots: Vec<_> = segments.rev().take(2).cloned().collect();
-    backup.fail_after_writes(2);
-    copy(&source, &backup).unwrap_err();
-    files.extend(backup.files());
-    files.retain(|name, _| !snapshots.contains(name));
+    let mut damaged = mirror.clone();
+    damaged.retain(|name, _| !snapshots.contains(name));
 
-    check_backup(&Location::new(true, &files), [&journal.contents(); 2]);
+    // The run is interrupted before the snapshots are lost, or after.
+    for destination in [backup, Location::new(true, &damaged)] {
+        destination.fail_after_writes(2);
+        copy(&source, &destination).unwrap_err();
+        let mut files = mirror.clone();
+        files.extend(destination.files());
+        files.retain(|name, _| !snapshots.contains(name));
+
+        check_backup(&Location::new(true, &files), [&journal.contents(); 2]);
+    }
 }
 
 #[test]
