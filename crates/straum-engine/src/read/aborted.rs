@@ -104,6 +104,23 @@ impl AbortedTransactionSearch {
     /// Returns [`ReadError`] if a read fails. A retry may succeed.
     pub fn execute(self, to: Offset) -> Result<Vec<AbortedTransaction>, ReadError> {
         let mut found = Vec::new();
+        self.visit(to, |transaction| {
+            found.push(transaction);
+            true
+        })?;
+        Ok(found)
+    }
+
+    /// Like [`execute`](Self::execute), but passes each transaction to `visitor` until that returns
+    /// `false`.
+    ///
+    /// # Errors
+    /// Returns [`ReadError`] if a read fails. A retry may succeed.
+    pub fn visit(
+        self,
+        to: Offset,
+        mut visitor: impl FnMut(AbortedTransaction) -> bool,
+    ) -> Result<(), ReadError> {
         if let Some((storage, index)) = &self.cold
             && let Some(first) = storage.search(index, SearchThreshold::Time(self.from))?
         {
@@ -111,24 +128,23 @@ impl AbortedTransactionSearch {
             while next < self.recent_from {
                 let entries = storage.locate(index, next, cold_read_budget())?.read_all()?;
                 let Some(end) = entries.next_offset().filter(|end| *end > next) else { break };
-                if self.collect_matches(&entries, next..self.recent_from, to, &mut found) {
-                    return Ok(found);
+                if self.visit_matches(&entries, next..self.recent_from, to, &mut visitor) {
+                    return Ok(());
                 }
                 next = end;
             }
         }
-        self.collect_matches(&self.recent, self.recent_from..Offset::MAX, to, &mut found);
-        Ok(found)
+        self.visit_matches(&self.recent, self.recent_from..Offset::MAX, to, &mut visitor);
+        Ok(())
     }
 
-    /// Adds the matching transactions in `entries` to `found`. Returns `true` if no later entry can
-    /// match.
-    fn collect_matches(
+    /// Visits the matching transactions in `entries`. Returns `true` if the search is over.
+    fn visit_matches(
         &self,
         entries: &Payloads,
         index_range: Range<Offset>,
         to: Offset,
-        found: &mut Vec<AbortedTransaction>,
+        visitor: &mut impl FnMut(AbortedTransaction) -> bool,
     ) -> bool {
         // An entry's timestamp field holds the offset of the control record.
         let candidates = entries
@@ -137,10 +153,7 @@ impl AbortedTransactionSearch {
         for AbortedIndexEntry { transaction, last_stable_offset } in
             candidates.filter_map(|entry| AbortedIndexEntry::decode(entry.bytes))
         {
-            if transaction.first_offset < to {
-                found.push(transaction);
-            }
-            if last_stable_offset >= to {
+            if transaction.first_offset < to && !visitor(transaction) || last_stable_offset >= to {
                 return true;
             }
         }

@@ -51,6 +51,11 @@ pub(crate) fn read_committed<F: FileSystem>(
         let Some(end) = payloads.next_offset() else { break };
         let aborted = aborted.map(|aborted| aborted.execute(end)).transpose()?;
         let mut aborted = aborted.unwrap_or_default();
+        if let Some(search) = engine.aborted_transactions(log, next).filter(|_| aborted.len() > 1) {
+            let mut first = None;
+            search.visit(end, |transaction| first.replace(transaction).is_some())?;
+            assert_eq!(first, Some(aborted[0]), "the search must stop when its visitor does");
+        }
         for payload in &payloads {
             let text = str::from_utf8(payload.bytes).unwrap();
             let (producer, kind) = text.split_once(' ').unwrap();

@@ -60,9 +60,6 @@ const MAX_ELEMENTS_PER_JOB: usize = 1_000;
 /// The part of a partition's memory that a waiting request does not need, in bytes.
 const PLANNED_PARTITION_BYTES: usize = 448;
 
-/// The memory of an aborted transaction in a response, in bytes.
-pub(super) const ABORTED_BYTES: usize = 48;
-
 /// The maximum number of partitions that a request reads from object storage at once.
 const MAX_REMOTE_READS: usize = 128;
 
@@ -686,16 +683,9 @@ fn locate_partition_records(
     topic_id: Uuid,
     partition: PartitionFetchResult<TransactionalReadPlan>,
 ) -> PartitionFetchResult<LocatedPayloads> {
-    let planned_bytes = partition.records.as_ref().map_or(0, |read| read.records.size_bytes());
-    let reserve = |aborted: &[_]| {
-        let negligible_bytes = ELEMENT_BYTES / 2 + lossless_cast::<_, usize>(planned_bytes / 4);
-        memory.try_grow((aborted.len() * ABORTED_BYTES).saturating_sub(negligible_bytes))
-    };
-    let (error, read) = match partition.records.map(TransactionalReadPlan::locate).transpose() {
-        Ok(Some((_, aborted))) if !reserve(&aborted) => {
-            (Some(ResponseError::NotLeaderOrFollower), None)
-        }
-        Ok(read) => (partition.error, read),
+    let (error, read) = match partition.records.map(|read| read.locate(memory)).transpose() {
+        Ok(Some(None)) => (Some(ResponseError::NotLeaderOrFollower), None),
+        Ok(read) => (partition.error, read.flatten()),
         Err(reason) => {
             health.report_corruption(&reason);
             let index = partition.index;

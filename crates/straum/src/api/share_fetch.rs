@@ -33,7 +33,7 @@ use super::call::{
 };
 use super::decompression::run_decompression;
 use super::error_codes::ResponseErrors;
-use super::fetch::{ABORTED_BYTES, MAX_FETCH_BYTES, MAX_WAIT, MIN_FETCH_BYTES};
+use super::fetch::{MAX_FETCH_BYTES, MAX_WAIT, MIN_FETCH_BYTES};
 use super::throttle::Quota;
 use super::{remote_prefetch, size_limited_write_batch, to_error_code};
 use crate::auth::authorizer::Authorizer;
@@ -52,16 +52,13 @@ use crate::protocol::share::{
     AcknowledgementBatch, FetchLimits, PartitionId, PartitionResponse, ShareRequest, ShareResponse,
 };
 use crate::shares::{delivery_rules, in_flight_budget};
-use crate::storage::transactional_read::TransactionalReadPlan;
+use crate::storage::transactional_read::{ABORTED_BYTES, TransactionalReadPlan};
 
 /// The memory for each partition of a session while a request is served, in bytes.
 const PARTITION_BYTES: usize = 384;
 
 /// The memory for each acknowledgement type in a request, which may become a range, in bytes.
 const ACKNOWLEDGEMENT_BYTES: usize = 64;
-
-/// The number of aborted transactions that a read may list without reserving memory.
-const UNRESERVED_ABORTED: usize = 64;
 
 /// The number of partitions that one job examines.
 const MAX_PARTITIONS_PER_JOB: usize = 256;
@@ -867,14 +864,9 @@ async fn read_and_select(
 ) -> Result<Result<Selection, ResponseError>, CloseConnection> {
     let (memory, is_remote) = (&call.scope.memory, read.is_remote());
     let (needs_io, scope) = (read.needs_io(), Arc::clone(&call.scope));
-    // The list is dropped on the thread that made it, or the lists of waiting tasks would pile up.
-    let reserve = move |(payloads, aborted): (_, Vec<_>)| {
-        let bytes = aborted.len().saturating_sub(UNRESERVED_ABORTED) * ABORTED_BYTES;
-        scope.memory.try_grow(bytes).then_some((payloads, aborted, bytes))
-    };
-    let fetch = || read.fetch().map(reserve);
+    let fetch = move || read.fetch(&scope.memory);
     let fetched = if needs_io { run_blocking(fetch).await? } else { fetch() };
-    let (payloads, aborted, aborted_bytes) = match fetched {
+    let (payloads, aborted) = match fetched {
         Ok(Some(fetched)) => fetched,
         Ok(None) => {
             memory.resize(held_bytes);
@@ -892,6 +884,7 @@ async fn read_and_select(
     let selection = if payloads.iter().any(|stored| is_sparse(&stored)) {
         // The estimate may have been all that one request can have.
         let read_bytes: usize = payloads.iter().map(|stored| stored.bytes.len()).sum();
+        let aborted_bytes = aborted.len() * ABORTED_BYTES;
         memory.resize(memory.bytes().min(held_bytes + 2 * read_bytes + aborted_bytes));
         let select = move |decompressor: &_| {
             selection.clone().select(&payloads, aborted.clone(), decompressor)

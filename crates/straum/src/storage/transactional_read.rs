@@ -5,6 +5,18 @@ use straum_engine::{
     ReadPlan,
 };
 
+use crate::convert::lossless_cast;
+use crate::limits::memory::Reservation;
+
+/// The memory of an aborted transaction in a list and in a response, in bytes.
+pub const ABORTED_BYTES: usize = 48;
+
+/// The size of a list that the memory of any partition in a request covers, in bytes.
+const NEGLIGIBLE_BYTES: usize = 320;
+
+/// Records and the aborted transactions among them; `None` if there was no memory for those.
+pub type TransactionalRead<R> = Result<Option<(R, Vec<AbortedTransaction>)>, ReadError>;
+
 /// A plan to read records and find the aborted transactions among them. Both are planned in one job
 /// on the broker thread, because retention may delete either later.
 #[derive(Debug)]
@@ -34,14 +46,15 @@ impl TransactionalReadPlan {
         self.aborted.as_ref().map_or(0, AbortedTransactionSearch::memory_bytes)
     }
 
-    /// Reads the records, and the aborted transactions among them.
+    /// Reads the records, and the aborted transactions among them. Their number is not known in
+    /// advance, so `memory` grows with the list. Returns `None` if it cannot.
     ///
     /// # Errors
     /// Fails if storage cannot be read. A retry may succeed.
-    pub fn fetch(self) -> Result<(Payloads, Vec<AbortedTransaction>), ReadError> {
-        let records = self.records.fetch()?;
-        let aborted = aborted_transactions_before(records.next_offset(), self.aborted)?;
-        Ok((records, aborted))
+    pub fn fetch(self, memory: &Reservation) -> TransactionalRead<Payloads> {
+        let (records_bytes, records) = (self.records.size_bytes(), self.records.fetch()?);
+        let aborted = list_aborted(self.aborted, records.next_offset(), records_bytes, memory)?;
+        Ok(aborted.map(|aborted| (records, aborted)))
     }
 
     /// Locates the records like [`fetch`](Self::fetch), but leaves large payloads in their files,
@@ -49,17 +62,36 @@ impl TransactionalReadPlan {
     ///
     /// # Errors
     /// Fails if storage cannot be read. A retry may succeed.
-    pub fn locate(self) -> Result<(LocatedPayloads, Vec<AbortedTransaction>), ReadError> {
-        let records = self.records.locate()?;
-        let aborted = aborted_transactions_before(records.next_offset(), self.aborted)?;
-        Ok((records, aborted))
+    pub fn locate(self, memory: &Reservation) -> TransactionalRead<LocatedPayloads> {
+        let (records_bytes, records) = (self.records.size_bytes(), self.records.locate()?);
+        let aborted = list_aborted(self.aborted, records.next_offset(), records_bytes, memory)?;
+        Ok(aborted.map(|aborted| (records, aborted)))
     }
 }
 
-fn aborted_transactions_before(
-    end: Option<Offset>,
+/// Lists the aborted transactions before `end`. Reserves nothing for a list that is negligible
+/// beside the `records_bytes` that were planned.
+fn list_aborted(
     search: Option<AbortedTransactionSearch>,
-) -> Result<Vec<AbortedTransaction>, ReadError> {
-    let found = search.map(|search| search.execute(end.unwrap_or(0))).transpose()?;
-    Ok(found.unwrap_or_default())
+    end: Option<Offset>,
+    records_bytes: u64,
+    memory: &Reservation,
+) -> Result<Option<Vec<AbortedTransaction>>, ReadError> {
+    let Some(search) = search else { return Ok(Some(Vec::new())) };
+    let negligible_bytes = NEGLIGIBLE_BYTES + lossless_cast::<_, usize>(records_bytes / 4);
+    let (mut found, mut reserved_bytes, mut has_memory) = (Vec::new(), 0, true);
+    search.visit(end.unwrap_or(0), |transaction| {
+        found.push(transaction);
+        let bytes = found.len() * ABORTED_BYTES;
+        if bytes > negligible_bytes + reserved_bytes {
+            let step_bytes = ABORTED_BYTES.max(bytes / 8);
+            has_memory = memory.try_grow(step_bytes);
+            reserved_bytes += usize::from(has_memory) * step_bytes;
+        }
+        has_memory
+    })?;
+    if !has_memory {
+        memory.resize(memory.bytes().saturating_sub(reserved_bytes)); // For the other partitions.
+    }
+    Ok(has_memory.then_some(found))
 }

@@ -23,7 +23,6 @@ use crate::cleaner::compaction::rewrite::CompactedBatch;
 use crate::cleaner::partitions::TopicIdPartition;
 use crate::metadata::configs::CompactionConfigs;
 use crate::metrics::Metrics;
-use crate::storage::transactional_read::TransactionalReadPlan;
 
 /// The size of a disk read, in bytes. A larger one would delay producers' fsyncs.
 const READ_BYTES: u64 = 512 * 1024;
@@ -261,15 +260,17 @@ impl CompactableLog for LiveLog {
                 let log = target.resolve_log(broker)?;
                 let records = broker.engine().read(log, from, max_bytes, budget);
                 let aborted = broker.engine().aborted_transactions(log, from);
-                Ok(records.map(|records| TransactionalReadPlan { records, aborted }))
+                Ok(records.map(|records| (records, aborted)))
             };
             let plan: io::Result<_> = self.read_broker_state(plan)?;
-            let Some(read) = plan? else { return Ok(None) };
-            let (records, aborted) = read.fetch().map_err(io::Error::other)?;
+            let Some((read, search)) = plan? else { return Ok(None) };
+            let records = read.fetch().map_err(io::Error::other)?;
             let bytes = records.iter().map(|payload| payload.bytes.len() as u64).sum();
             self.unthrottled_bytes += bytes;
             self.metrics.record_compaction_read(bytes);
-            if !records.is_empty() {
+            if let Some(end) = records.next_offset() {
+                let aborted = search.map_or(Ok(Vec::new()), |search| search.execute(end));
+                let aborted = aborted.map_err(io::Error::other)?;
                 return Ok(Some(LogSlice { records, aborted }));
             }
             // The records were deleted before they were read: the log start offset has advanced.
