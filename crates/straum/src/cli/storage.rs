@@ -315,7 +315,8 @@ enum Access {
 fn is_path(location: &str) -> bool {
     let prefixes = ["s3:", "gs:", "az:", "file:", "postgres:", "postgresql:", "host="];
     let is_url = prefixes.iter().any(|prefix| location.starts_with(prefix));
-    !is_url && !location.contains("://") && !location.contains("password=")
+    let has_user = location.split_once("//").is_some_and(|(_, rest)| rest.contains('@'));
+    !is_url && !has_user && !location.contains("://") && !location.contains("password=")
 }
 
 /// Opens a location, and returns it with a name that has no password.
@@ -396,7 +397,9 @@ mod tests {
     #[test]
     fn mistyped_url_is_not_a_path() {
         assert!(is_path("backup-2026-12-27T09:00") && is_path("./s3:bucket"));
-        for location in ["s3:bucket/backup", "postgres:/db/straum", "host=db dbname=straum"] {
+        for location in
+            ["s3:bucket/backup", "postgres:/db/straum", "postgres//u:p@db", "host=db dbname=straum"]
+        {
             assert!(!is_path(location), "{location}");
         }
     }
