@@ -1,5 +1,6 @@
 //! A received request and the framing of its response, independent of any particular API.
 
+use std::borrow::Borrow;
 use std::fmt::Display;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -339,29 +340,37 @@ impl ApiCall {
         Ok(self.scope.memory.grow(bytes).await?)
     }
 
-    /// Plans a read on the broker's thread, and grows `memory` by what the plan needs. A plan keeps
-    /// records alive, so instead of waiting for memory it is dropped and made again.
+    /// Plans a read on the broker's thread, and reserves what it needs in the memory of `owner`. A
+    /// plan keeps records alive, so instead of waiting for memory it is dropped and made again. The
+    /// job itself reserves or drops it, because this task may not run again for a long time.
     ///
     /// # Errors
     /// Returns [`CloseConnection`] if the broker has stopped, or the request may not wait.
     pub(super) async fn plan_read<P: Send + 'static>(
         &self,
-        memory: &Reservation,
+        owner: &Arc<impl Borrow<Reservation> + Send + Sync + 'static>,
         plan: impl Fn(&Broker) -> Option<P> + Send + Sync + 'static,
         memory_bytes: fn(&P) -> usize,
     ) -> Result<Option<P>, CloseConnection> {
+        let memory: &Reservation = (**owner).borrow();
         let (plan, held_bytes) = (Arc::new(plan), memory.bytes());
-        let max_bytes = memory.max_growth_bytes();
+        // The rest is for what only the read reveals, such as its aborted transactions.
+        let max_bytes = memory.max_growth_bytes() / 4 * 3;
         loop {
-            let plan = Arc::clone(&plan);
-            let planned = self.server.broker.read_local(move |broker| plan(broker)).await?;
-            let bytes = max_bytes.min(planned.as_ref().map_or(0, memory_bytes));
-            if memory.try_grow((held_bytes + bytes).saturating_sub(memory.bytes())) {
-                return Ok(planned);
+            let (plan, owner) = (Arc::clone(&plan), Arc::clone(owner));
+            let job = move |broker: &Broker| {
+                let (planned, memory): (_, &Reservation) = (plan(broker), (*owner).borrow());
+                let bytes = max_bytes.min(planned.as_ref().map_or(0, memory_bytes));
+                let missing_bytes = (held_bytes + bytes).saturating_sub(memory.bytes());
+                memory.try_grow(missing_bytes).then_some(planned).ok_or(bytes)
+            };
+            match self.server.broker.read_local(job).await? {
+                Ok(planned) => return Ok(planned),
+                Err(bytes) => {
+                    memory.resize(held_bytes);
+                    memory.grow(bytes).await?;
+                }
             }
-            drop(planned);
-            memory.resize(held_bytes);
-            memory.grow(bytes).await?;
         }
     }
 

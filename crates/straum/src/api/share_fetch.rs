@@ -615,7 +615,8 @@ impl<'a> Exchange<'a> {
         let (shared, remaining) = (Arc::clone(group), *allowance);
         let (memory, held_bytes) = (&call.scope.memory, call.scope.memory.bytes());
         let plan = move |broker: &Broker| shared.plan(broker, &candidate, &proposed, remaining);
-        let planned = call.plan_read(memory, plan, |(_, read)| read.as_ref().map_or(0, read_bytes));
+        let planned =
+            call.plan_read(&call.scope, plan, |(_, read)| read.as_ref().map_or(0, read_bytes));
         let selected = match planned.await? {
             Some((selection, None)) => Ok(selection),
             Some((selection, Some(read))) => {
@@ -882,7 +883,7 @@ async fn read_and_select(
         remote_prefetch::prefetch(call, log.into(), next);
     }
     let selection = if payloads.iter().any(|stored| is_sparse(&stored)) {
-        // The estimate may have been all that one request can have.
+        // The estimate may have been most of what one request can have.
         let read_bytes: usize = payloads.iter().map(|stored| stored.bytes.len()).sum();
         let aborted_bytes = aborted.len() * ABORTED_BYTES;
         memory.resize(memory.bytes().min(held_bytes + 2 * read_bytes + aborted_bytes));

@@ -1,6 +1,7 @@
 //! The queue of the broker's thread. It shares that thread fairly among users, and a user's share
 //! among its connections. It also reports jobs that hold the thread for too long.
 
+use std::borrow::Borrow;
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::fmt::{self, Display};
@@ -63,6 +64,12 @@ pub struct RequestScope {
     pub is_large: AtomicBool,
     /// The permissions that the request was found to lack.
     pub missing_permissions: MissingPermissions,
+}
+
+impl Borrow<Reservation> for RequestScope {
+    fn borrow(&self) -> &Reservation {
+        &self.memory
+    }
 }
 
 impl RequestScope {

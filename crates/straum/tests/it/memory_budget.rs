@@ -1,6 +1,6 @@
 //! A broker with the smallest memory budget, and clients that try to take all of it.
 
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -318,7 +318,7 @@ async fn heavy_connection_that_waits_for_the_broker_is_evicted_last() {
     let server = small_server();
     let memory = &server.limits.memory;
     Client::new(&server).create_topic("t", 1, &[]).await;
-    let (_resume, resumed) = std::sync::mpsc::channel::<()>();
+    let (_resume, resumed) = mpsc::channel::<()>();
     let _paused = server.broker.read(move |_| resumed.recv().is_ok());
     let produce = encode_frame(&produce_request("t", vec![(0, batch_of(900_000))]), 9, 1);
     let mut heavy = Client::authenticated_as(&server, "User:heavy");
@@ -417,7 +417,7 @@ fn timestamp_lookup_keeps_its_memory_after_its_client_hangs_up() {
         client.create_topic("t", 1, &[]).await;
         client.produce("t", batch_of(1)).await;
         // The lookup cannot end while this occupies the only thread.
-        let (release, released) = std::sync::mpsc::channel::<()>();
+        let (release, released) = mpsc::channel::<()>();
         tokio::task::spawn_blocking(move || released.recv());
         let is_charged = || server.limits.memory.usage().used_bytes > READ_THREAD_BYTES;
         client.send(&encode_frame(&list_offsets_request("t", &[0], 0), 5, 1)).await;
@@ -484,6 +484,31 @@ async fn request_cannot_multiply_a_bomb_or_a_list_of_aborted_transactions() {
     assert_eq!(last.error_code, ResponseError::MessageTooLarge.code());
     let fetched = client.call(&fetch_request("t", &[0; 100], 0).with_isolation_level(1), 11).await;
     assert_eq!(fetched.responses[0].partitions.len(), 1);
+}
+
+/// The network threads may be too busy to run the request's task.
+#[tokio::test]
+async fn search_plan_is_charged_by_the_job_that_makes_it() {
+    let server = small_server();
+    let mut client = Client::new(&server);
+    client.create_topic("t", 1, &[]).await;
+    client.produce("t", batch_of(1)).await;
+    client.send(&encode_frame(&list_offsets_request("t", &[0], 1), 1, 1)).await;
+    let is_charged = || server.limits.memory.usage().used_bytes > READ_THREAD_BYTES;
+    // The broker's thread and the request's task take turns.
+    for _ in 0..1_000 {
+        let ((entered, has_entered), (release, released)) = (mpsc::channel(), mpsc::channel());
+        let _blocker = server.broker.read_local(move |_| (entered.send(()), released.recv()));
+        has_entered.recv().unwrap();
+        if is_charged() {
+            return;
+        }
+        tokio::task::yield_now().await;
+        assert!(!is_charged(), "the task has charged it");
+        release.send(()).unwrap();
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    panic!("the search was never planned");
 }
 
 /// The decoder would parse tag 1 as a struct, with tagged fields that no limit has counted.
