@@ -58,7 +58,8 @@ external:
 #   schema-registry: http://karapace:8081
 config: {}
 
-# A broker's memory budget is three quarters of the limit, unless `config.memory` is set.
+# A broker's memory budget is half of the limit (three quarters without a store), unless
+# `config.memory` is set.
 resources:
   requests:
     cpu: 250m

@@ -62,11 +62,13 @@ impl MemoryShares {
     }
 
     /// Divides three quarters of this process's cgroup limit, or 1 GiB if it has none. The cgroup
-    /// also pays for socket buffers and the page cache.
-    pub fn from_cgroup() -> Self {
+    /// also pays for socket buffers and the page cache. A clustered broker divides only half, because
+    /// no share covers its snapshots, or the writes that wait for a stalled upload.
+    pub fn from_cgroup(is_clustered: bool) -> Self {
         let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         let limit_bytes = cgroup_limit_bytes(&cgroups, Path::new("/sys/fs/cgroup"));
-        limit_bytes.map_or_else(Self::default, |bytes| Self::new(bytes / 4 * 3))
+        let quarters = if is_clustered { 2 } else { 3 };
+        limit_bytes.map_or_else(Self::default, |bytes| Self::new(bytes / 4 * quarters))
     }
 }
 
