@@ -190,6 +190,9 @@ impl<'a> CopyRun<'a> {
         if let Some(damage) =
             copy.findings.damage.iter().find(|damage| damage.problem != INTERRUPTED)
         {
+            if destination.list()?.segments != copy.listing.segments {
+                return Err(AdminError::InUse); // Another run has changed it meanwhile.
+            }
             return Err(AdminError::CorruptDestination(damage.clone()));
         }
         if !copy.listing.segments.is_empty() && !previous.as_ref().is_some_and(is_ours) {

@@ -956,6 +956,19 @@ fn copy_of_a_copy_catches_up_after_the_two_have_overlapped() {
 }
 
 #[test]
+fn run_that_completes_after_the_listing_does_not_make_a_backup_look_corrupt() {
+    let (source, ..) = populate(false, 5, 10);
+    let backup = Location::new(true, &Files::new());
+    copy(&source, &backup).unwrap();
+    let Location::Bucket(bucket) = &backup else { unreachable!() };
+    *bucket.hidden_segments.lock().unwrap() = 2;
+
+    let refused = copy(&source, &backup);
+
+    assert!(matches!(refused, Err(AdminError::InUse)), "{refused:?}");
+}
+
+#[test]
 fn interrupted_repair_can_be_run_again() {
     let (location, mut journal, _) = populate(true, 6, 50);
     journal.shut_down();

@@ -61,6 +61,8 @@ pub(super) struct MemoryBucket {
     pub(super) reads_before_fault: AtomicI64,
     /// An entry that the next read of it does not find.
     pub(super) hidden_entry: Mutex<Option<u64>>,
+    /// The number of newest segments that the next listing omits.
+    pub(super) hidden_segments: Mutex<usize>,
 }
 
 impl MemoryBucket {
@@ -136,11 +138,10 @@ impl Bucket for MemoryBucket {
     }
 
     fn list_segments(&self) -> io::Result<Vec<(ObjectLocation, u64)>> {
-        Ok(self
-            .list()
-            .into_iter()
-            .filter(|(location, _)| matches!(location, ObjectLocation::Segment { .. }))
-            .collect())
+        let mut listed = self.list();
+        listed.retain(|(location, _)| matches!(location, ObjectLocation::Segment { .. }));
+        listed.truncate(listed.len() - std::mem::take(&mut *self.hidden_segments.lock().unwrap()));
+        Ok(listed)
     }
 
     fn get_entries(&self, positions: Range<u64>) -> io::Result<Vec<StoredEntry>> {
@@ -205,6 +206,7 @@ impl Location {
                 remaining_writes,
                 reads_before_fault: (-1).into(),
                 hidden_entry: Mutex::default(),
+                hidden_segments: Mutex::default(),
             }));
         }
         // Thousands of fsyncs are much faster in memory.
