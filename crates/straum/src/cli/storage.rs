@@ -315,8 +315,10 @@ enum Access {
 fn is_path(location: &str) -> bool {
     let prefixes = ["s3:", "gs:", "az:", "file:", "postgres:", "postgresql:", "host="];
     let is_url = prefixes.iter().any(|prefix| location.starts_with(prefix));
-    let has_user = location.split_once("//").is_some_and(|(_, rest)| rest.contains('@'));
-    !is_url && !has_user && !location.contains("://") && !location.contains("password=")
+    let user = location.split_once("//").and_then(|(_, rest)| rest.split_once('@'));
+    let has_password =
+        location.contains("password=") || user.is_some_and(|(it, _)| it.contains(':'));
+    !is_url && !has_password && !location.contains("://")
 }
 
 /// Opens a location, and returns it with a name that has no password.
@@ -397,6 +399,7 @@ mod tests {
     #[test]
     fn mistyped_url_is_not_a_path() {
         assert!(is_path("backup-2026-12-27T09:00") && is_path("./s3:bucket"));
+        assert!(is_path("/mnt//backup@daily"));
         for location in
             ["s3:bucket/backup", "postgres:/db/straum", "postgres//u:p@db", "host=db dbname=straum"]
         {
