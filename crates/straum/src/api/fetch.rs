@@ -234,7 +234,7 @@ async fn wait_for_records(
     let memory = &call.scope.memory;
     let partitions: usize = request.topics.iter().map(|topic| topic.partitions.len()).sum();
     let unused_bytes = partitions * PLANNED_PARTITION_BYTES;
-    memory.resize(memory.bytes() - unused_bytes);
+    memory.shrink(unused_bytes);
     let blocked = memory.account().blocked(BlockedOn::LongPoll);
     let may_wait = tokio::select! {
         // One that was woken while it was planned does not time out.
@@ -464,8 +464,7 @@ impl FetchPlan {
 
 impl Drop for FetchPlan {
     fn drop(&mut self) {
-        let memory = &self.fetch.scope.memory;
-        memory.resize(memory.bytes().saturating_sub(self.reserved_bytes));
+        self.fetch.scope.memory.shrink(self.reserved_bytes);
     }
 }
 

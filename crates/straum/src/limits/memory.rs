@@ -1032,7 +1032,19 @@ impl Reservation {
     /// budget.
     pub fn resize(&self, bytes: usize) {
         let bytes = bytes.max(self.min_bytes.load(Ordering::Relaxed));
-        let previous = self.bytes.swap(bytes, Ordering::Relaxed);
+        self.settle(self.bytes.swap(bytes, Ordering::Relaxed), bytes);
+    }
+
+    /// Releases `bytes`. Unlike [`resize`](Self::resize), several threads may do so at once.
+    pub fn shrink(&self, bytes: usize) {
+        let min_bytes = self.min_bytes.load(Ordering::Relaxed);
+        let shrunk = |held: usize| held.saturating_sub(bytes).max(min_bytes);
+        let previous = self.bytes.update(Ordering::Relaxed, Ordering::Relaxed, shrunk);
+        self.settle(previous, shrunk(previous));
+    }
+
+    /// Tells the ledger that the reservation has changed from `previous` to `bytes`.
+    fn settle(&self, previous: usize, bytes: usize) {
         if bytes > previous {
             self.account.budget.lock().charge(self.account.id, Purpose::Continue, bytes - previous);
         } else if bytes < previous {

@@ -91,7 +91,7 @@ fn list_aborted(
         has_memory
     })?;
     if !has_memory {
-        memory.resize(memory.bytes().saturating_sub(reserved_bytes)); // For the other partitions.
+        memory.shrink(reserved_bytes); // For the other partitions.
     }
     Ok(has_memory.then_some(found))
 }
