@@ -102,7 +102,7 @@ pub struct Settings {
     ///
     /// A new cluster gets this name. A broker starts on an existing cluster only if both have the
     /// same name, or neither has one. To name or rename an existing cluster, set the broker config
-    /// `cluster.name` with `straum cluster config set`.
+    /// `cluster.name` with `straum cluster config set`, and pass this option from then on.
     #[arg(long, value_name = "NAME", value_parser = cluster_name::parse, help_heading = "Storage")]
     pub(super) cluster_name: Option<String>,
 
@@ -330,7 +330,7 @@ pub struct Settings {
 
     /// Export metrics for each partition.
     ///
-    /// Each partition has four or five series, and one more for each group that consumes it. With
+    /// Each partition has four or five series, and two more for each group that consumes it. With
     /// false, only the sums by topic remain.
     #[arg(
         long,
@@ -504,6 +504,8 @@ pub(super) enum AddressError {
     UnknownScheme,
     #[error("expected HOST:PORT")]
     Incomplete,
+    #[error("the host is missing; use localhost:{0}, or listen on all interfaces with 0.0.0.0:{0}")]
+    MissingHost(u16),
     #[error("'{0}' is not a port number")]
     InvalidPort(String),
     #[error("an IPv6 address needs brackets; use [{0}]:{1}")]
@@ -529,7 +531,7 @@ fn parse_host_port(text: &str) -> Result<(String, u16), AddressError> {
         }
         None => host,
     };
-    if host.is_empty() { Err(AddressError::Incomplete) } else { Ok((host.to_owned(), port)) }
+    if host.is_empty() { Err(AddressError::MissingHost(port)) } else { Ok((host.to_owned(), port)) }
 }
 
 fn parse_advertised(text: &str) -> Result<(String, u16), AddressError> {
@@ -691,6 +693,10 @@ fn read_config_file(file: &Path) -> Result<SettingValues, clap::Error> {
     };
     let setting = |(name, value): (String, toml::Value)| match value {
         _ if name == "config" => Err(usage_error(format!("{path} cannot set 'config'"))),
+        // TOML reads a dotted key, as copied from `server.properties`, as a table.
+        toml::Value::Table(_) => Err(usage_error(format!(
+            "'{name}' in {path} is a table; write settings with dashes, such as log-retention-ms"
+        ))),
         toml::Value::Array(values) if values.is_empty() => {
             Err(usage_error(format!("'{name}' in {path} must not be an empty array")))
         }
@@ -813,6 +819,14 @@ mod tests {
         assert_rejected(&[], &[("STRAUM_SERVER_LISTEN", "here")], "here");
         assert_rejected(&["--config=none.toml"], &[], "none.toml");
         assert_eq!(parse(&["--help"], &unknown).unwrap_err().kind(), ErrorKind::DisplayHelp);
+    }
+
+    #[test]
+    fn kafka_spellings_are_rejected_with_a_correction() {
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        file.write_all(b"log.retention.ms = 1000").unwrap();
+        assert_rejected(&[&format!("--config={}", file.path().display())], &[], "with dashes");
+        assert_rejected(&["--listen=PLAINTEXT://:9092"], &[], "0.0.0.0:9092");
     }
 
     #[test]

@@ -143,9 +143,9 @@ fn describe(code: ResponseError) -> &'static str {
             "does not exist"
         }
         Code::TopicAlreadyExists | Code::DuplicateResource => "already exists",
-        Code::TopicAuthorizationFailed => "no ACL on the topic allows this operation",
-        Code::GroupAuthorizationFailed => "no ACL on the group allows this operation",
-        Code::ClusterAuthorizationFailed => "no ACL on the cluster allows this operation",
+        Code::TopicAuthorizationFailed => "the topic's ACLs do not allow this operation",
+        Code::GroupAuthorizationFailed => "the group's ACLs do not allow this operation",
+        Code::ClusterAuthorizationFailed => "the cluster's ACLs do not allow this operation",
         Code::NonEmptyGroup => "has active members; stop its consumers first",
         Code::InvalidTopicException => "the name is invalid, or the topic is internal",
         Code::MessageTooLarge | Code::RecordListTooLarge => {
@@ -181,6 +181,6 @@ mod tests {
             line(ResponseError::TopicAlreadyExists, "TopicAlreadyExists"),
             r#"topic "t\n": already exists (TOPIC_ALREADY_EXISTS)"#
         );
-        assert!(line(ResponseError::TopicAuthorizationFailed, "Request(…)").contains("no ACL"));
+        assert!(line(ResponseError::TopicAuthorizationFailed, "Request(…)").contains("ACLs"));
     }
 }

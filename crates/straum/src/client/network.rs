@@ -22,7 +22,7 @@ const CLIENT_CERTIFICATE_HINT: &str = "The broker may require a client certifica
     rejected this one or its subject. Its log says why";
 
 const AUTHENTICATION_HINT: &str = "The listener may require SASL authentication: pass --sasl-user \
-    or --command-config. Otherwise check the broker's log";
+    or --command-config. Otherwise check the broker's log: its storage may be full or unreachable";
 
 const UNAVAILABLE_HINT: &str = "Check the broker's log: its storage may be full or unreachable";
 

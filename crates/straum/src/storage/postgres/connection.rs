@@ -102,8 +102,8 @@ pub enum PostgresError {
     ReadOnly,
     /// The server accepts writes, but the cluster may be on another one.
     #[error(
-        "the server does not have this cluster; if it was reinitialized, rebuild it as a standby (a \
-         new cluster is created only while all hosts are reachable)"
+        "the server does not have this cluster, and a new cluster is created only while all hosts \
+         are reachable (if this server was reinitialized, rebuild it as a standby)"
     )]
     NoCluster,
     /// This host has a different cluster than another one.
