@@ -338,7 +338,7 @@ impl<'a> CopyRun<'a> {
             merge_segments(&mut output, &state)?;
         }
         // A second snapshot keeps one corrupt file from ruining a backup.
-        output.break_chain();
+        output.mark_completed();
         write_state(&mut output, &mut state)?;
         delete_replaced_files(&mut output, end, state.time_ms)
     }

@@ -10,6 +10,7 @@ use std::iter::Peekable;
 use std::sync::mpsc;
 use std::{mem, thread};
 
+use super::replay::COMPLETED_RUN_CHECKSUM;
 use super::storage::{Listing, SegmentId, Storage, segment_location, write_unfinished};
 use super::view::segment_id;
 use super::{AdminError, Result, io_error};
@@ -155,6 +156,14 @@ impl<'a> Output<'a> {
     pub(super) fn break_chain(&mut self) {
         if matches!(self.storage, Storage::Bucket(_)) || self.end.position == 0 {
             self.end.checksum = !self.end.checksum;
+        }
+    }
+
+    /// Like [`break_chain`](Self::break_chain), but the fork also records that a snapshot ends here.
+    pub(super) fn mark_completed(&mut self) {
+        if let Storage::Bucket(_) = self.storage {
+            let is_fork = self.end.checksum != COMPLETED_RUN_CHECKSUM;
+            self.end.checksum = if is_fork { COMPLETED_RUN_CHECKSUM } else { !self.end.checksum };
         }
     }
 

@@ -55,7 +55,7 @@ impl Assessment {
         }
         // A second snapshot keeps the loss of one file from costing all metadata.
         output.write_state(&mut self.view.state, None)?;
-        output.break_chain();
+        output.mark_completed();
         output.write_state(&mut self.view.state, None)?;
         output.commit_atomically()?;
         let directory = format!("quarantine/{}", output.end.position);

@@ -35,6 +35,9 @@ pub(super) const INTERRUPTED: &str = "was left by an interrupted copy or repair"
 /// The predecessor checksum of a repair's first anchor if the losses are unknown. That anchor hides
 /// the evidence from the next run, in case this one is interrupted.
 pub(super) const OPEN_END_CHECKSUM: u32 = u32::MAX - 1;
+/// The predecessor checksum of the anchor between the two snapshots that complete a copy or a
+/// repair in a bucket. It shows that the run has completed, even if both are lost.
+pub(super) const COMPLETED_RUN_CHECKSUM: u32 = u32::MAX - 2;
 
 /// The maximum number of offsets that one placeholder occupies.
 const MAX_PLACEHOLDER_OFFSETS: u32 = 1 << 31;
@@ -139,11 +142,8 @@ pub(super) struct Replay<'a> {
     pub(super) first_gap: Option<Position>,
     /// The position of the first anchor that breaks the chain.
     pub(super) first_fork: Option<Position>,
-    /// The position of the last one.
-    last_fork: Option<Position>,
-    /// The positions of the forks that an ordinary anchor follows. A copy appends that only after
-    /// it has stored the fork's segment, and does so twice in a complete run.
-    pub(super) continued_forks: Vec<Position>,
+    /// The position of the last anchor with the [`COMPLETED_RUN_CHECKSUM`]. A snapshot ended there.
+    pub(super) completed_run: Option<Position>,
     /// The position of the last entry with a `Compact` command, or an earlier one after a gap.
     pub(super) last_compaction: Option<Position>,
     /// Whether an entry other than an anchor was found.
@@ -194,8 +194,7 @@ impl<'a> Replay<'a> {
             reached: end.position,
             first_gap: None,
             first_fork: None,
-            last_fork: None,
-            continued_forks: Vec::new(),
+            completed_run: None,
             last_compaction: None,
             has_commands: false,
             is_degraded: false,
@@ -269,8 +268,10 @@ impl<'a> Replay<'a> {
         if position == 0 && is_anchor(entry) {
             self.first_gap = Some(0); // A copy's entries do not hold its state.
         }
-        if entry.predecessor.checksum == OPEN_END_CHECKSUM && is_anchor(entry) {
-            self.handle(JournalItem::OpenEnd);
+        match entry.predecessor.checksum {
+            OPEN_END_CHECKSUM if is_anchor(entry) => self.handle(JournalItem::OpenEnd),
+            COMPLETED_RUN_CHECKSUM if is_anchor(entry) => self.completed_run = Some(position),
+            _ => {}
         }
         let is_chained = !self.has_checksum || entry.predecessor.checksum == self.end.checksum;
         if self.is_forked {
@@ -284,13 +285,10 @@ impl<'a> Replay<'a> {
         {
             self.findings.add_damage(Damage::new(file, INTERRUPTED));
             self.first_fork.get_or_insert(position);
-            self.last_fork = Some(position);
         } else if position < self.end.position || !is_chained {
             self.findings.add_damage(Damage::new(file, "belongs to a different history"));
             self.lose_entries(self.end.position, false);
             self.is_forked = true;
-        } else if self.last_fork.is_some_and(|fork| fork + 1 == position) && is_anchor(entry) {
-            self.continued_forks.push(position - 1);
         }
         self.settle(effects.as_ref());
         if self.is_forked {

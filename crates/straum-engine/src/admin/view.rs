@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::entries::{JournalItem, get_entry, is_anchor, read_entries};
-use super::replay::{Findings, INTERRUPTED, Replay};
+use super::replay::{COMPLETED_RUN_CHECKSUM, Findings, INTERRUPTED, Replay};
 use super::storage::{Listing, SegmentId, Storage, StoredEntry, segment_location};
 use super::{AdminError, Damage, RecordFormat, Result, io_error};
 use crate::command::{COMPACTED_PREFIX, Command};
@@ -151,7 +151,7 @@ impl View {
         } else if replay.end == start && start.position > 0 {
             catalog.check_last_entry(&mut replay)?;
         }
-        if catalog.has_lost_run(snapshot, &replay.continued_forks)? {
+        if replay.completed_run.is_some_and(|end| end > start.position) {
             let problem = "lacks the segments of its last copy or repair";
             replay.lose_end(Damage::new("the journal", problem));
         }
@@ -490,28 +490,6 @@ impl<'a> Catalog<'a> {
         Ok(self.get(id)?.map_or(id.0 + 1, |sorted| sorted.trailer.end_position))
     }
 
-    /// Returns whether the [continued forks](Replay::continued_forks) after `snapshot` show that a
-    /// run has completed since. Interrupted runs leave the same anchors, but each of their forks is
-    /// covered by an incomplete segment.
-    fn has_lost_run(
-        &mut self,
-        snapshot: Option<SortedSegment>,
-        forks: &[Position],
-    ) -> Result<bool> {
-        // A run's first fork does not show that it completed. That precedes an incomplete snapshot.
-        let is_within_run = snapshot.is_some_and(|it| it.trailer.is_incomplete);
-        'forks: for fork in forks.iter().skip(usize::from(!is_within_run)) {
-            for (id, _) in self.listing.segments.iter().rev().filter(|(id, _)| id.0 <= *fork) {
-                let trailer = self.get(*id)?.map(|sorted| sorted.trailer);
-                if trailer.is_some_and(|it| it.is_incomplete && it.end_position > *fork) {
-                    continue 'forks;
-                }
-            }
-            return Ok(true);
-        }
-        Ok(false)
-    }
-
     /// Starts a replay from the newest intact snapshot that ends at or before `limit`, or from the
     /// beginning of the journal.
     fn newest_snapshot<'f>(
@@ -607,14 +585,12 @@ impl<'a> Catalog<'a> {
             let mut listed = segment_list(state).segments.into_iter();
             return Ok(is_rewritten(&newest) && listed.all(|it| segment_id(&it.sorted).0 <= first));
         }
-        // Only the second snapshot of a copy or a repair starts with a fork.
+        // The second snapshot of a copy or a repair only repeats the first.
+        let StoredEntry::Found(bytes) = get_entry(&**bucket, first)? else { return Ok(true) };
         let previous = self.get(self.ids[self.ids.len().saturating_sub(2)])?;
-        let (Some(previous), StoredEntry::Found(bytes)) = (previous, get_entry(&**bucket, first)?)
-        else {
-            return Ok(true);
-        };
-        let fork = !previous.trailer.last_checksum;
-        Ok(!decode_entry(&bytes, first).is_ok_and(|(_, entry)| entry.predecessor.checksum == fork))
+        let is_repetition = decode_entry(&bytes, first)
+            .is_ok_and(|(_, entry)| entry.predecessor.checksum == COMPLETED_RUN_CHECKSUM);
+        Ok(!is_repetition || previous.is_none_or(|it| it.end().position != first))
     }
 
     /// Reports a journal that brokers have found to have lost its end, or whose last WAL segment is

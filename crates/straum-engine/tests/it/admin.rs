@@ -370,11 +370,12 @@ fn interrupted_run_does_not_hide_that_a_mirror_has_lost_the_snapshots_before_it(
     }
     let segments = mirror.keys().filter(|name| name.starts_with("segment/"));
     let snapshots: Vec<_> = segments.rev().take(2).cloned().collect();
-    let mut damaged = mirror.clone();
-    damaged.retain(|name, _| !snapshots.contains(name));
 
-    // The run is interrupted before the snapshots are lost, or after.
-    for destination in [backup, Location::new(true, &damaged)] {
+    // Before the run is interrupted, neither snapshot is lost, or one, or both.
+    for lost in [&snapshots[..0], &snapshots[..1], &snapshots[1..], &snapshots] {
+        let mut files = mirror.clone();
+        files.retain(|name, _| !lost.contains(name));
+        let destination = Location::new(true, &files);
         destination.fail_after_writes(2);
         copy(&source, &destination).unwrap_err();
         let mut files = mirror.clone();
@@ -947,8 +948,10 @@ fn copy_of_a_copy_catches_up_after_the_two_have_overlapped() {
     // If they show that it has completed, its segments are lost, unless the next listing has them.
     let refused = copy(&Location::new(true, &overlapped), &second);
     assert!(matches!(refused, Err(AdminError::CorruptSource(_))), "{refused:?}");
-    let last_entry = overlapped.keys().rfind(|name| name.starts_with("entry/")).unwrap().clone();
-    overlapped.remove(&last_entry);
+    for _ in 0..2 {
+        let last = overlapped.keys().rfind(|name| name.starts_with("entry/")).unwrap().clone();
+        overlapped.remove(&last);
+    }
     copy(&Location::new(true, &overlapped), &second).unwrap();
     assert!(Location::new(false, &second.files()).start(false).unwrap().contents() == old);
     copy(&backup, &second).unwrap();
