@@ -106,12 +106,13 @@ impl Client {
         Ok(dirs.collect())
     }
 
-    /// Returns the open transactions that each broker coordinates (KIP-664), each with its first
-    /// `max_partitions` partitions.
+    /// Returns the number of open transactions that each broker coordinates (KIP-664), and the
+    /// oldest `max_transactions` of them, each with its first `max_partitions` partitions.
     pub async fn list_open_transactions(
         &self,
+        max_transactions: usize,
         max_partitions: usize,
-    ) -> Result<Results<i32, Vec<OpenTransaction>>> {
+    ) -> Result<Results<i32, (usize, Vec<OpenTransaction>)>> {
         self.at_each_broker(|broker| async move {
             let request =
                 ListTransactionsRequest::default().with_state_filters(vec![wire_string("Ongoing")]);
@@ -122,7 +123,8 @@ impl Client {
                 DescribeTransactionsRequest::default().with_transactional_ids(ids.collect());
             let mut states = self.send_to(&broker, &request).await?.transaction_states;
             states.retain(|state| state.error_code == 0 && &*state.transaction_state == "Ongoing");
-            let open = states.iter().map(|state| OpenTransaction {
+            states.sort_by_key(|state| state.transaction_start_time_ms);
+            let oldest = states.iter().take(max_transactions).map(|state| OpenTransaction {
                 transactional_id: state.transactional_id.to_string(),
                 producer_id: *state.producer_id,
                 start_time_ms: state.transaction_start_time_ms,
@@ -134,7 +136,7 @@ impl Client {
                     .take(max_partitions)
                     .collect(),
             });
-            Ok(open.collect())
+            Ok((states.len(), oldest.collect()))
         })
         .await
     }

@@ -41,8 +41,8 @@ pub(super) async fn describe_cluster(caller: &Caller) -> Result {
         reports.iter().map(|(broker, report)| describe_broker(caller, broker, report.as_ref()));
     let brokers = join_all(brokers.collect::<Vec<_>>()).await;
     let mut unknowns = Unknowns::default();
-    let transactions = list_open_transactions(caller, &mut unknowns).await?;
-    let described = transactions.iter().take(MAX_TRANSACTIONS).map(|transaction| {
+    let (transaction_count, transactions) = list_open_transactions(caller, &mut unknowns).await?;
+    let described = transactions.iter().map(|transaction| {
         let mut described = json!(transaction);
         // JavaScript's numbers have only 53 bits.
         described["producer_id"] = transaction.producer_id.to_string().into();
@@ -53,7 +53,7 @@ pub(super) async fn describe_cluster(caller: &Caller) -> Result {
         "now_ms": system::now().time_ms,
         "brokers": brokers,
         "recent_broker_count": server.activity.recent_broker_count(),
-        "transaction_count": transactions.len(),
+        "transaction_count": transaction_count,
         "transactions": described.collect::<Vec<_>>(),
         "unknowns": unknowns,
     }))
@@ -81,16 +81,21 @@ async fn describe_broker(
     })
 }
 
-/// Lists the open transactions, oldest first.
+/// Returns the number of open transactions, and the oldest of them in order.
 async fn list_open_transactions(
     caller: &Caller,
     unknowns: &mut Unknowns,
-) -> Result<Vec<OpenTransaction>> {
+) -> Result<(usize, Vec<OpenTransaction>)> {
     let by_broker =
-        caller.client.list_open_transactions(MAX_TRANSACTION_PARTITIONS).await?.into_values();
-    let mut open: Vec<_> = by_broker.filter_map(|open| unknowns.check(open)).flatten().collect();
-    open.sort_by_key(|transaction| transaction.start_time_ms);
-    Ok(open)
+        caller.client.list_open_transactions(MAX_TRANSACTIONS, MAX_TRANSACTION_PARTITIONS).await?;
+    let (mut total, mut oldest) = (0, Vec::new());
+    for (count, open) in by_broker.into_values().filter_map(|open| unknowns.check(open)) {
+        total += count;
+        oldest.extend(open);
+    }
+    oldest.sort_by_key(|transaction| transaction.start_time_ms);
+    oldest.truncate(MAX_TRANSACTIONS);
+    Ok((total, oldest))
 }
 
 /// Describes each listener, including its advertised address and whether this host can reach it.
