@@ -12,6 +12,7 @@ use crate::api::list_offsets::{SearchedPartition, find_by_timestamp};
 use crate::api::{MAX_WRITE_BATCH_BYTES, size_limited_write_batch};
 use crate::broker::{Broker, WriteError};
 use crate::groups::share_group_register;
+use crate::limits::memory::Reservation;
 use crate::metadata::group_configs::OffsetReset;
 use crate::metadata::topics::Topic;
 
@@ -40,6 +41,7 @@ pub(in crate::api) async fn initialize(
 ) -> Result<Result<(), ResponseError>, CloseConnection> {
     call.server.limits.memory.check_may_wait()?; // The caller keeps its metadata meanwhile.
     // The request may have named only one of the partitions. The write is kept, proposed and journaled.
+    // Jobs return the reservation with their results, because they outlive a closed connection.
     let (count, memory) = (topic.logs.len(), call.scope.memory.account().empty_reservation());
     let write_bytes = (count * (group.len() + SEEK_BYTES)).min(MAX_WRITE_BATCH_BYTES);
     memory.grow((count * PARTITION_BYTES + 3 * write_bytes).min(memory.max_growth_bytes())).await?;
@@ -56,9 +58,10 @@ pub(in crate::api) async fn initialize(
         let missing: Vec<_> = missing.map(|(log, index)| (index, engine.bounds(log))).collect();
         let is_new = missing.len() == logs.len();
         let reset = broker.image().group_settings(&id).share.offset_reset;
-        Some((missing, if is_new { reset } else { OffsetReset::Earliest }, broker.now().time_ms))
+        let reset = if is_new { reset } else { OffsetReset::Earliest };
+        Some((missing, reset, broker.now().time_ms, memory))
     });
-    let Some((missing, reset, now_ms)) = plan.await? else { return Ok(Err(UNKNOWN_GROUP)) };
+    let Some((missing, reset, now_ms, memory)) = plan.await? else { return Ok(Err(UNKNOWN_GROUP)) };
     let lookups = stream::iter(missing).map(|(index, bounds)| async move {
         let found = find_start(call, topic, index, bounds, reset, now_ms).await?;
         Ok::<_, CloseConnection>((index, found))
@@ -75,7 +78,7 @@ pub(in crate::api) async fn initialize(
         );
     }
     seeks.sender = call.context.client.sender(&call.context.client_id);
-    write(call, group, topic, &seeks).await
+    write(call, group, topic, &seeks, memory).await
 }
 
 async fn find_start(
@@ -105,22 +108,23 @@ async fn write(
     group: &StrBytes,
     topic: &Topic,
     seeks: &WriteBatch,
+    mut memory: Reservation,
 ) -> Result<Result<(), ResponseError>, CloseConnection> {
     let mut error = WriteError::Conflict;
     for _ in 0..MAX_ATTEMPTS {
         let (id, mut batch) = (group.clone(), seeks.clone());
         let proposed = call.server.broker.propose_with(move |broker| {
             let Some((register, version)) = share_group_register(broker.engine(), &id) else {
-                return (WriteBatch::default(), false);
+                return (WriteBatch::default(), None);
             };
             batch.require_version(&register, version);
-            (batch, true)
+            (batch, Some(memory))
         });
         match proposed.await? {
-            (false, _) => return Ok(Err(UNKNOWN_GROUP)),
-            (true, Ok(_)) => return Ok(Ok(())),
-            (true, Err(WriteError::Conflict)) => {}
-            (true, Err(other)) => {
+            (None, _) => return Ok(Err(UNKNOWN_GROUP)),
+            (Some(_), Ok(_)) => return Ok(Ok(())),
+            (Some(returned), Err(WriteError::Conflict)) => memory = returned,
+            (Some(_), Err(other)) => {
                 error = other;
                 break;
             }

@@ -8,9 +8,11 @@ use kafka_protocol::error::ResponseError::InvalidRecordState;
 use tokio::time::sleep;
 
 use super::queue::{ACCEPT, DEAD_LETTER_TOPIC, LOCK_DURATION, Queue, REJECT, RELEASE};
+use crate::common::encode_frame;
 use crate::configs::{TOPIC, alter_config};
 use crate::faulty_store::FaultyStore;
 use crate::simulated::Simulation;
+use crate::simulated::requests::create_partitions;
 
 /// A broker whose writes can be held back.
 struct SlowBroker(Arc<FaultyStore>);
@@ -67,6 +69,29 @@ fn sessions_of_one_member_at_two_brokers_have_separate_locks() {
         assert_eq!(old.acknowledge(&[(0, 0, ACCEPT)]).await, 0);
         assert_eq!(new.poll().await, [(1, 1, 2)]);
         assert_eq!(new.acknowledge(&[(1, 2, ACCEPT)]).await, 0);
+    });
+}
+
+#[test]
+fn start_offsets_stay_charged_until_they_are_written_even_if_the_consumer_disconnects() {
+    run_with_slow_broker(OTHER, |mut queue, slow| async move {
+        let mut a = queue.consumer(OTHER, "a").await;
+        assert_eq!(a.poll().await, [(0, 1, 1)]);
+        queue.admin.call(&create_partitions("t", 2_000), 3).await;
+        a.partition = 1;
+        wait(1).await;
+        let used_bytes = || queue.servers[OTHER].limits.memory.usage().used_bytes;
+        let charged_bytes = used_bytes() + 500_000;
+        slow.stall();
+        let request = encode_frame(&a.fetch_request(&[]), 1, 1);
+        a.client.send(&request).await;
+        wait(1).await;
+        drop(a);
+        wait(3).await;
+        assert!(used_bytes() > charged_bytes);
+        slow.resume();
+        wait(10).await;
+        assert!(used_bytes() < charged_bytes);
     });
 }
 
