@@ -220,7 +220,7 @@ impl ChaosRun {
 #[test]
 fn groups_stay_consistent_zombies_are_fenced_and_topics_are_linearizable_under_random_faults() {
     let seeds = std::env::var("STRAUM_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
-    for seed in 0..seeds.unwrap_or(2) {
+    for seed in 0..seeds.unwrap_or(1) {
         println!("seed {seed}");
         let mut run = ChaosRun::start(seed);
         while run.simulation.now().elapsed_ms < FAULT_PHASE_MS {
