@@ -159,12 +159,10 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// Like [`break_chain`](Self::break_chain), but the fork also records that a snapshot ends here.
+    /// Makes the next anchor a fork that records that the run has completed: a snapshot ends here.
     pub(super) fn mark_completed(&mut self) {
-        if let Storage::Bucket(_) = self.storage {
-            let is_fork = self.end.checksum != COMPLETED_RUN_CHECKSUM;
-            self.end.checksum = if is_fork { COMPLETED_RUN_CHECKSUM } else { !self.end.checksum };
-        }
+        let is_fork = self.end.checksum != COMPLETED_RUN_CHECKSUM;
+        self.end.checksum = if is_fork { COMPLETED_RUN_CHECKSUM } else { !self.end.checksum };
     }
 
     fn write_wal_segment(

@@ -36,7 +36,7 @@ pub(super) const INTERRUPTED: &str = "was left by an interrupted copy or repair"
 /// the evidence from the next run, in case this one is interrupted.
 pub(super) const OPEN_END_CHECKSUM: u32 = u32::MAX - 1;
 /// The predecessor checksum of the anchor between the two snapshots that complete a copy or a
-/// repair in a bucket. It shows that the run has completed, even if both are lost.
+/// repair. It shows that the run has completed, even if both are lost.
 pub(super) const COMPLETED_RUN_CHECKSUM: u32 = u32::MAX - 2;
 
 /// The maximum number of offsets that one placeholder occupies.

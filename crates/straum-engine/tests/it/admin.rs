@@ -359,6 +359,25 @@ fn campaign_on_backups() {
     }
 }
 
+/// The mirror has also caught the files that the second run deletes at its end.
+#[test]
+fn mirrored_directory_shows_that_it_has_lost_the_segments_of_its_last_run() {
+    let (source, mut journal, mut workload) = populate(false, 3, 10);
+    let backup = Location::new(false, &Files::new());
+    copy(&source, &backup).unwrap();
+    let mut mirror = backup.files();
+    workload.run(&mut journal, 10);
+    let completed = Location::new(false, &mirror);
+    copy(&source, &completed).unwrap();
+    // A directory in place of its last snapshot stops the same run before it deletes anything.
+    let last = completed.files().into_keys().rfind(|name| name.contains(".sorted")).unwrap();
+    std::fs::create_dir(backup.dir().join(last)).unwrap();
+    copy(&source, &backup).unwrap_err();
+    mirror.extend(backup.files().into_iter().filter(|(name, _)| name.contains(".wal")));
+
+    check_backup(&Location::new(false, &mirror), [&journal.contents(); 2]);
+}
+
 #[test]
 fn interrupted_run_does_not_hide_that_a_mirror_has_lost_the_snapshots_before_it() {
     let (source, mut journal, mut workload) = populate(false, 3, 0);
