@@ -441,8 +441,11 @@ impl FetchPlan {
             remote_reads += usize::from(read.is_remote());
             excess_bytes = excess_bytes.max(lossless_cast(read.records.max_excess_bytes()));
         }
-        bytes = bytes.max(excess_bytes);
-        if remote_reads > 0 {
+        if remote_reads == 0 {
+            // The first batch may exceed the limits. A later one is read and copied to learn its size.
+            bytes += 3 * excess_bytes;
+        } else {
+            bytes = bytes.max(excess_bytes);
             let read_bytes = READ_THREAD_BYTES.max(excess_bytes);
             self.concurrent_reads = (self.share_bytes / 2 / read_bytes).clamp(1, MAX_REMOTE_READS);
             bytes += remote_reads.min(self.concurrent_reads) * read_bytes;

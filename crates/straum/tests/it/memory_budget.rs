@@ -32,7 +32,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::clustered::ClusteredBroker;
 use crate::common::{
-    Client, NON_IDEMPOTENT, batch, encode_frame, fetch_request, group_id, is_cold,
+    Client, NON_IDEMPOTENT, OnDiskBroker, batch, encode_frame, fetch_request, group_id, is_cold,
     list_offsets_request, offset_commit_request, produce_request, start_server, str_bytes,
     topic_name,
 };
@@ -388,6 +388,25 @@ async fn cold_batch_in_a_cluster_is_not_read_without_memory_for_the_largest() {
         hog.resize(0);
         assert!(client.receive().await.is_some());
     }
+}
+
+#[tokio::test]
+async fn cold_fetch_from_a_disk_reserves_the_copies_of_a_batch_that_does_not_fit() {
+    let mut broker = OnDiskBroker::with_segment_bytes(1 << 20);
+    broker.client.create_topic("t", 1, &[]).await;
+    while !is_cold(broker.server(), "t").await {
+        assert_eq!(broker.client.produce("t", batch_of(900_000)).await.error_code, 0);
+    }
+    let memory = Arc::clone(&broker.server().limits.memory);
+    let hog = memory.open_account("hog".into(), 1).empty_reservation();
+    hog.resize(memory.capacity_bytes() - memory.usage().used_bytes - 2_600_000);
+
+    let request = encode_frame(&fetch_request("t", &[0], 0).with_max_bytes(1), 11, 1);
+    broker.client.send(&request).await;
+    wait_until(|| memory.has_waiters()).await;
+    hog.resize(0);
+
+    assert!(broker.client.receive().await.is_some());
 }
 
 #[tokio::test]
