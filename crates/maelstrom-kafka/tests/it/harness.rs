@@ -81,15 +81,12 @@ pub(crate) fn check_recording(recording: &RunRecording) -> Verdict {
 }
 
 /// Runs a cluster and panics if the checker finds an anomaly, with a report and the command to
-/// reproduce it. `never-succeeds` is tolerated when faults are enabled, because nodes or the store
-/// may be down nearly all the time.
+/// reproduce it.
 pub(crate) fn assert_no_anomalies(settings: &Settings, test_name: &str) -> RunRecording {
     let recording = simulate(settings, None);
     let verdict = check_recording(&recording);
-    let is_tolerated = |name: &str| name == "never-succeeds" && !settings.faults.is_empty();
     assert!(
-        verdict.findings.iter().all(|finding| is_tolerated(finding.name))
-            && recording.history.finished,
+        verdict.findings.is_empty() && recording.history.finished,
         "{}",
         failure_report(settings, &recording, &verdict, test_name)
     );

@@ -65,6 +65,13 @@ fn check_requests_ever_succeed(history: &History, findings: &mut AnomalyCollecto
             succeeded |= operation.outcome == Outcome::Ok;
         }
         let Some((first, last)) = bounds.filter(|_| !succeeded) else { continue };
+        let is_undisturbed = |operation: &Operation| {
+            request_name(operation) == Some(kind)
+                && fault_free_since(history, operation).is_some_and(|ns| ns <= operation.invoked_ns)
+        };
+        if !history.operations.iter().any(is_undisturbed) {
+            continue;
+        }
         findings.add(AnomalyKind::NeverSucceeds, None, &[first, last], || {
             let outcome = format_outcome(&history.operations[last].outcome);
             let op_label = labels.format_operation(last);
