@@ -539,6 +539,13 @@ impl<F: FileSystem> Engine<F> {
         self.state.transaction_growth(write_batch)
     }
 
+    /// Estimates the memory of the participants and staged offsets of a producer's open transaction,
+    /// in bytes. Visits each of them.
+    pub fn transaction_bytes(&self, producer_id: u64) -> u64 {
+        let id = self.state.transactional_id(producer_id);
+        id.and_then(|id| self.state.transaction(id)).map_or(0, Transaction::content_bytes)
+    }
+
     /// Returns the earliest cutoff at which [`Command::ExpireProducers`] has an effect, in Unix
     /// milliseconds. It is up to a second after the producer's last append.
     pub fn oldest_producer_ms(&self) -> Option<u64> {

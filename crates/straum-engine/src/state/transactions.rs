@@ -65,7 +65,7 @@ fn participant_key(participant: TransactionParticipant<'_>) -> (bool, Box<str>) 
 
 impl Transaction {
     /// Returns the memory of the participants and the staged offsets.
-    fn content_bytes(&self) -> u64 {
+    pub(crate) fn content_bytes(&self) -> u64 {
         let participants = self.participants.iter().map(|(_, name)| participant_bytes(name));
         let staged =
             self.staged.iter().map(|(key, (_, it))| staged_bytes(key.len(), it.metadata.len()));

@@ -37,6 +37,9 @@ const OPERATOR_DIVISOR: u64 = 64;
 /// The maximum number of partitions of a transaction, and of its offsets. It ends in one step.
 const MAX_TRANSACTION_ITEMS: usize = 12_000;
 
+/// The maximum memory of a transaction, in bytes. A snapshot holds several copies of it at once.
+const MAX_TRANSACTION_BYTES: u64 = 16 << 20;
+
 /// The minimum interval between warnings, in milliseconds.
 const WARNING_INTERVAL_MS: u64 = 10_000;
 
@@ -200,7 +203,11 @@ impl Broker {
         }
         let engine = self.engine();
         let mut temporary = engine.transaction_growth(batch);
-        if temporary.item_count > MAX_TRANSACTION_ITEMS {
+        let exceeds_limit = |open_bytes| open_bytes + temporary.bytes > MAX_TRANSACTION_BYTES;
+        let is_too_large = temporary.bytes > 0
+            && exceeds_limit(transaction_bytes)
+            && exceeds_limit(temporary.transaction.map_or(0, |it| engine.transaction_bytes(it.0)));
+        if is_too_large || temporary.item_count > MAX_TRANSACTION_ITEMS {
             return Err(WriteError::TransactionTooLarge);
         }
         let growth = |command: Command<'_>| match command {

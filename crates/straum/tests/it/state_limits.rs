@@ -260,6 +260,21 @@ async fn transaction_has_a_limit_on_partitions_and_on_offsets() {
 }
 
 #[tokio::test]
+async fn each_transaction_has_a_limit_on_its_size() {
+    let server = in_memory_server();
+    let names: Vec<_> = (0..200).map(|number| format!("{number:030000}")).collect();
+    for id in ["a", "b"] {
+        let issuer = init_issuer(&server, id).await;
+        let stage = async |names: &[String]| {
+            propose_as(&server, 1, names.iter().map(|name| stage_command(issuer, name))).await
+        };
+        assert_eq!(stage(&names[..150]).await, Ok(()));
+        assert_eq!(stage(&names[150..]).await, Err(WriteError::TransactionTooLarge));
+        assert_eq!(stage(&names[..50]).await, Ok(()));
+    }
+}
+
+#[tokio::test]
 async fn used_ration_is_forgiven_over_time_but_waiting_does_not_win_the_reserve() {
     let server = start_server(Engine::in_memory(), options_with_limit()).0;
     fill_with_offsets(&server).await;
