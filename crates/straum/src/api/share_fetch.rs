@@ -672,8 +672,8 @@ impl<'a> Exchange<'a> {
         let started = missing.into_values().map(|(topic, ids)| {
             start_offsets::initialize(call, group, topic).map(|result| (ids, result))
         });
-        let started: Vec<_> = started.collect();
-        let mut started = stream::iter(started).buffer_unordered(start_offsets::CONCURRENCY);
+        let mut started =
+            stream::iter(started).buffer_unordered(start_offsets::CONCURRENCY).boxed();
         while let Some((ids, result)) = started.next().await {
             let result = result?;
             for id in ids.into_iter().filter(|_| result.is_err()) {
