@@ -504,7 +504,7 @@ pub(super) enum AddressError {
     UnknownScheme,
     #[error("expected HOST:PORT")]
     Incomplete,
-    #[error("the host is missing; use localhost:{0}, or listen on all interfaces with 0.0.0.0:{0}")]
+    #[error("the host is missing; use HOST:{0}, such as localhost:{0}")]
     MissingHost(u16),
     #[error("'{0}' is not a port number")]
     InvalidPort(String),
@@ -826,7 +826,7 @@ mod tests {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         file.write_all(b"log.retention.ms = 1000").unwrap();
         assert_rejected(&[&format!("--config={}", file.path().display())], &[], "with dashes");
-        assert_rejected(&["--listen=PLAINTEXT://:9092"], &[], "0.0.0.0:9092");
+        assert_rejected(&["--listen=PLAINTEXT://:9092"], &[], "localhost:9092");
     }
 
     #[test]
