@@ -142,7 +142,7 @@ await test('a user who may only read can consume, and cannot write or see more',
   await visit(tab, 'topic/orders')
   for (const name of ['Produce message', 'Delete']) assert.ok(await tab.getByRole('button', { name }).isDisabled())
   await tab.goto('#/topic/payments')
-  await see('ACLs do not allow', tab)
+  await see("the topic's ACLs do not allow", tab)
 
   await click('Change password', row('analyst'))
   await submit('Change password', { 'New password': 'another' })

@@ -181,6 +181,7 @@ mod tests {
             line(ResponseError::TopicAlreadyExists, "TopicAlreadyExists"),
             r#"topic "t\n": already exists (TOPIC_ALREADY_EXISTS)"#
         );
-        assert!(line(ResponseError::TopicAuthorizationFailed, "Request(…)").contains("ACLs"));
+        let denied = line(ResponseError::TopicAuthorizationFailed, "Request(…)");
+        assert!(denied.contains("the topic's ACLs do not allow"), "{denied}");
     }
 }
