@@ -79,6 +79,9 @@ pub struct Report {
     /// Whether lost entries may have appended payloads of which no evidence survives. A repair
     /// cannot reserve their offsets.
     pub has_unknown_losses: bool,
+    /// Whether the journal may have had two histories, of which a repair keeps one. Where they
+    /// diverged is unknown, so `losses` lacks the offsets that both have assigned.
+    pub may_have_forked: bool,
     /// Whether a lost entry may have compacted a log, whose records before its start offset are then
     /// lost. What survives does not tell that from a truncation.
     pub may_lack_compacted_records: bool,

@@ -31,6 +31,8 @@ use crate::state::producers::ProducerState;
 
 /// The problem with an anchor or a segment that no snapshot follows.
 pub(super) const INTERRUPTED: &str = "was left by an interrupted copy or repair";
+/// The problem with a file or an entry that does not continue the others.
+pub(super) const FORKED: &str = "belongs to a different history";
 
 /// The predecessor checksum of a repair's first anchor if the losses are unknown. That anchor hides
 /// the evidence from the next run, in case this one is interrupted.
@@ -52,6 +54,7 @@ pub(super) struct Findings {
     pub(super) undecided_logs: BTreeSet<LogId>,
     pub(super) lost_entries: Vec<Range<Position>>,
     pub(super) has_unknown_losses: bool,
+    pub(super) may_have_forked: bool,
     pub(super) may_lack_compacted_records: bool,
     pub(super) recovered_topics: Vec<String>,
     /// The positions whose objects are corrupt or belong to another history.
@@ -286,7 +289,7 @@ impl<'a> Replay<'a> {
             self.findings.add_damage(Damage::new(file, INTERRUPTED));
             self.first_fork.get_or_insert(position);
         } else if position < self.end.position || !is_chained {
-            self.findings.add_damage(Damage::new(file, "belongs to a different history"));
+            self.findings.add_damage(Damage::new(file, FORKED));
             self.lose_entries(self.end.position, false);
             self.is_forked = true;
         }

@@ -125,6 +125,7 @@ impl Assessment {
             compactions: compactions.collect(),
             lost_entries: findings.lost_entries.clone(),
             has_unknown_losses: findings.has_unknown_losses,
+            may_have_forked: findings.may_have_forked,
             may_lack_compacted_records: findings.may_lack_compacted_records,
             recovered_topics: findings.recovered_topics.clone(),
             size_bytes: retained_bytes(state),

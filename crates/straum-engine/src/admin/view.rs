@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::entries::{JournalItem, get_entry, is_anchor, read_entries};
-use super::replay::{COMPLETED_RUN_CHECKSUM, Findings, INTERRUPTED, Replay};
+use super::replay::{COMPLETED_RUN_CHECKSUM, FORKED, Findings, INTERRUPTED, Replay};
 use super::storage::{Listing, SegmentId, Storage, StoredEntry, segment_location};
 use super::{AdminError, Damage, RecordFormat, Result, io_error};
 use crate::command::{COMPACTED_PREFIX, Command};
@@ -176,6 +176,7 @@ impl View {
         let Replay { state, mut findings, end, reached, has_commands, is_degraded, .. } = replay;
         let later_damage = std::mem::take(&mut findings.damage);
         damage.into_iter().chain(later_damage).for_each(|damage| findings.add_damage(damage));
+        findings.may_have_forked |= findings.damage.iter().any(|damage| damage.problem == FORKED);
         if is_rolled_back && state.logs.count() == 0 && state.registers.len() == 0 {
             return Err(OpenError::Incomplete.into());
         }
@@ -601,6 +602,7 @@ impl<'a> Catalog<'a> {
         {
             let problem = format!("needs a repair because {reason}");
             replay.lose_end(Damage::new("the journal", problem));
+            replay.findings.may_have_forked = true;
         }
         // A WAL segment is sorted only once it has a successor, but it may outlast that.
         if self.listing.wal_segments.last().is_some_and(|last| *last < sorted_end) {
@@ -620,14 +622,13 @@ impl<'a> Catalog<'a> {
             {
                 return Ok(());
             }
-            StoredEntry::Found(_) => "belongs to a different history",
+            StoredEntry::Found(_) => FORKED,
             StoredEntry::Corrupt => "is corrupt",
             StoredEntry::Absent => "is missing",
         };
         let key = bucket.object_key(ObjectLocation::Entry(position));
-        replay.handle(JournalItem::Damage(Damage::new(key, problem)));
+        replay.lose_end(Damage::new(key, problem));
         replay.handle(JournalItem::Unusable(position));
-        replay.handle(JournalItem::OpenEnd);
         Ok(())
     }
 
@@ -791,7 +792,7 @@ impl<'a> Catalog<'a> {
                 && !self.salvaged.contains(&segment_id(earlier))
             {
                 let name = self.storage.segment_name(segment_id(earlier));
-                self.damage.push(Damage::new(name, "belongs to a different history"));
+                self.damage.push(Damage::new(name, FORKED));
                 parts[index - 1] = Part::new(parts[index - 1].positions.clone(), Source::Lost);
             }
         }

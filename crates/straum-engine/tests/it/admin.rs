@@ -641,6 +641,7 @@ fn files_of_a_diverged_copy_are_rejected() {
         let location = Location::new(is_bucket, &mixed);
         let error = location.start(false).err().unwrap();
         assert!(error.contains("different"), "{error}");
+        assert!(verify(&location).may_have_forked);
         repair(&location);
         let contents = location.start(false).unwrap().contents();
         assert!(contents.payloads.values().all(|payload| payload != b"p0 theirs"));

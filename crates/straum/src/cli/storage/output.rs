@@ -59,6 +59,7 @@ impl<W: Write> Printer<W> {
             losses,
             lost_entries,
             has_unknown_losses,
+            may_have_forked,
             may_lack_compacted_records,
             compactions,
             recovered_topics,
@@ -78,6 +79,7 @@ impl<W: Write> Printer<W> {
                 "compacted_records": compactions.collect::<Value>(),
                 "lost_entries": lost_entries.iter().map(positions_json).collect::<Value>(),
                 "has_unknown_losses": has_unknown_losses,
+                "may_have_forked": may_have_forked,
                 "may_lack_compacted_records": may_lack_compacted_records,
                 "recovered_topics": recovered_topics,
                 "size_bytes": size_bytes,
@@ -130,12 +132,19 @@ impl<W: Write> Printer<W> {
         if report.may_lack_compacted_records {
             writeln!(out, "  possibly the already compacted records of any compacted topic")?;
         }
+        if report.may_have_forked {
+            writeln!(
+                out,
+                "  if the journal has forked, all that one of its histories acknowledged since; those offsets may hold other records"
+            )?;
+        }
         if *has_unknown_losses {
             writeln!(
                 out,
                 "  possibly the newest records of any partition; no evidence of them survives, so their offsets may be assigned again"
             )?;
-        } else if losses.is_empty() && !report.may_lack_compacted_records {
+        } else if losses.is_empty() && !report.may_lack_compacted_records && !report.may_have_forked
+        {
             writeln!(out, "  none")?;
         }
         if !lost_entries.is_empty() || *has_unknown_losses {
@@ -151,6 +160,9 @@ impl<W: Write> Printer<W> {
                 "  any changes that {entries} made to topics, configs, users, ACLs, start offsets, committed offsets, share groups and transactions"
             )?;
             writeln!(out, "  any later changes that depended on those")?;
+            if report.may_have_forked {
+                writeln!(out, "  if the journal has forked, the changes of one of its histories")?;
+            }
         }
         for topic in recovered_topics {
             writeln!(

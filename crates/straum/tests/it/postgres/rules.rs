@@ -275,6 +275,7 @@ async fn promote_lagging_standby(edits: Edits) {
     for command in ["verify", "repair"] {
         let (code, output) = run_command(&["storage", command, &url]);
         assert!(code == 3 && output.contains("needs a repair because entry"), "{output}");
+        assert!(output.contains("those offsets may hold other records"), "{output}");
     }
     assert_succeeds(&["storage", "repair", &url, "--accept-data-loss"]);
     assert_succeeds(&["storage", "verify", &url]);
