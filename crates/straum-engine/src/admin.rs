@@ -73,8 +73,8 @@ pub struct Report {
     pub damage: Vec<Damage>,
     /// The offsets whose payloads cannot be recovered, ordered by log.
     pub losses: Vec<(LogName, Range<Offset>)>,
-    /// The lost journal entries. Any changes that they made to registers, committed offsets and
-    /// transactions are lost.
+    /// The journal entries that are lost, or the first that could not be replayed. Any changes that
+    /// they made to registers, committed offsets and transactions may be lost.
     pub lost_entries: Vec<Range<Position>>,
     /// Whether lost entries may have appended payloads of which no evidence survives. A repair
     /// cannot reserve their offsets.

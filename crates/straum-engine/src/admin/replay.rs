@@ -482,6 +482,7 @@ impl<'a> Replay<'a> {
             if stands {
                 continue;
             }
+            self.has_rejection = true;
             self.findings.undecided_logs.extend(logs);
             for (key, replaced) in replaced_offsets {
                 match replaced {
@@ -626,6 +627,12 @@ impl<'a> Replay<'a> {
         }
         let logs = discarded.keys().filter_map(|name| Some(self.state.logs.get(name)?.id));
         self.undo_doubtful_ends(&logs.collect());
+        // Without producer states, even an intact entry can have other effects than it had.
+        let Findings { lost_entries, has_unknown_losses, .. } = &mut self.findings;
+        let is_altered = self.is_degraded && (self.has_rejection || !discarded.is_empty());
+        if is_altered && lost_entries.is_empty() && !*has_unknown_losses {
+            lost_entries.push(self.end.position.saturating_sub(1)..self.end.position);
+        }
         for (name, end) in discarded {
             if let Some((slot, _)) = self.state.logs.find(&name)
                 && let Some(log) = self.state.logs.get_by_slot_mut(slot)

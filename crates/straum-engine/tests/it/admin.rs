@@ -2191,6 +2191,31 @@ fn offsets_of_a_transaction_survive_the_loss_of_producer_state() {
 }
 
 #[test]
+fn offsets_that_are_lost_with_producer_state_are_reported() {
+    let (location, mut journal, _) = populate(false, 12, 0);
+    let (log, issuer) = (&topic_log(1, 0), current_issuer(&journal));
+    let append = |id| {
+        let producer = Some(ProducerSequence { id, epoch: 0, first_sequence: 0 });
+        Command::Append(Append { producer, ..Append::new(log, b"p0") })
+    };
+    (10..20).for_each(|id| _ = journal.write(&[append(id)]));
+    let base = sort_active_segment(&location, &mut journal, log);
+    sort_active_segment(&location, &mut journal, log);
+    // The replay does not recognize the retry, so it cannot confirm the transaction's offsets.
+    journal.write(&[append(10), first_append(issuer, log, b"d\x01")]);
+    journal.write(&[Command::StageOffset { issuer, group: "g", log, offset: 1, metadata: b"" }]);
+    journal.write(&[end_transaction(issuer, true)]);
+    journal.shut_down();
+    let corrupt = corrupt_at(&location, &base, b"topic/t1");
+
+    let report = verify(&corrupt);
+    repair(&corrupt);
+
+    assert!(corrupt.start(false).unwrap().engine().committed_offset("g", log).is_none());
+    assert_eq!(report.lost_entries.len(), 1, "{report:?}");
+}
+
+#[test]
 fn deletion_that_a_segment_reflects_is_not_taken_for_a_torn_write() {
     let (location, mut journal, _) = populate(false, 12, 0);
     let log = &topic_log(1, 0);
