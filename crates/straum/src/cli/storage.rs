@@ -167,7 +167,8 @@ fn next_step(error: &AdminError) -> &'static str {
         AdminError::InUse => ". Stop it, and run this command again",
         AdminError::Storage(OpenError::Incomplete) => {
             ". Run the interrupted command again to finish it. If an earlier copy completed, \
-             `straum storage repair` on the incomplete location goes back to that one"
+             `straum storage repair` on the incomplete location goes back to that one, unless both \
+             of its snapshots are lost"
         }
         _ => "",
     }
