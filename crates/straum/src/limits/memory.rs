@@ -170,6 +170,8 @@ struct Ledger {
     max_heap_bytes: usize,
     /// The smallest size of the heap since load was last shed.
     low_heap_bytes: usize,
+    /// The same for the [`PinnedMemory`].
+    low_pinned_bytes: usize,
     clients: Slab<ClientEntry>,
     client_ids: HashMap<String, usize>,
     /// The client that had the most memory when memory was last reclaimed. It may be gone.
@@ -311,6 +313,7 @@ impl MemoryBudget {
             heap_bytes: || 0,
             max_heap_bytes: usize::MAX,
             low_heap_bytes: usize::MAX,
+            low_pinned_bytes: 0,
             clients: Slab::new(),
             client_ids: HashMap::new(),
             heaviest_client: None,
@@ -339,8 +342,22 @@ impl MemoryBudget {
 
     /// Evicts all but the lightest busy connections if the heap is an eighth over its limit.
     /// Admission cannot prevent that if many requests allocate far more than they have reserved.
+    ///
+    /// Evicts all of them if the [`PinnedMemory`] exceeds the budget's size. Any request may hold
+    /// replaced metadata while it waits for the broker's thread or for storage, however light it is.
     pub fn shed_load(&self) {
         let mut ledger = self.lock();
+        let pinned_bytes = self.pinned.bytes();
+        ledger.low_pinned_bytes = pinned_bytes.min(ledger.low_pinned_bytes);
+        if pinned_bytes > self.capacity_bytes.max(ledger.low_pinned_bytes + self.capacity_bytes / 4)
+        {
+            ledger.low_pinned_bytes = pinned_bytes;
+            let busy = ledger.connections.iter().filter(|(_, it)| it.bytes > it.session_bytes);
+            let ids: Vec<_> = busy.map(|(id, _)| id).collect();
+            for id in ids {
+                ledger.evict(id);
+            }
+        }
         let (bytes, max_bytes) = ((ledger.heap_bytes)(), ledger.max_heap_bytes);
         ledger.low_heap_bytes = bytes.min(ledger.low_heap_bytes);
         // If something else has filled the heap, only further growth is a reason to try again.
@@ -1265,6 +1282,20 @@ mod tests {
             HEAP_BYTES.set(heap_mb * MB);
             budget.shed_load();
             assert_eq!((count_evicted(&heavy), count_evicted(&others)), (evicted, 0), "{heap_mb}");
+        }
+    }
+
+    #[test]
+    fn pinned_metadata_costs_all_busy_connections_once() {
+        let pinned = PinnedMemory::default();
+        let budget = MemoryBudget::new(64 * MB, pinned.clone());
+        let request = || connect(&budget, "a").reserve(1).now_or_never().unwrap().unwrap();
+        for (pinned_mb, evicted) in [(64, 0), (65, 1), (81, 0), (82, 1), (0, 0), (65, 1)] {
+            let (busy, idle) = ([request()], SessionMemory::new(request()));
+            let _pin = pinned.track(pinned_mb * MB);
+            budget.shed_load();
+            assert_eq!(count_evicted(&busy), evicted, "{pinned_mb}");
+            assert!(!idle.account().is_evicted());
         }
     }
 
