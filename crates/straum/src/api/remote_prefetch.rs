@@ -55,7 +55,7 @@ impl RemotePrefetcher {
                 }
             } // Otherwise the consumer has rewound.
         } else {
-            spans.retain(|_, span| now < span.used_at + IDLE_TIMEOUT);
+            spans.retain(|_, span| span.end.is_none() || now < span.used_at + IDLE_TIMEOUT);
             if spans.len() >= MAX_LOGS {
                 return None;
             }
@@ -127,7 +127,10 @@ mod tests {
         for log in 0..MAX_LOGS {
             assert_eq!(prefetcher.claim_next_span(&log.to_string(), 0, now), Some(0));
         }
+        let later = now + IDLE_TIMEOUT;
+        assert_eq!(prefetcher.claim_next_span("another", 0, later), None, "reads are in progress");
+        prefetcher.finish_span("0", Some(1));
         assert_eq!(prefetcher.claim_next_span("another", 0, now), None);
-        assert_eq!(prefetcher.claim_next_span("another", 0, now + IDLE_TIMEOUT), Some(0));
+        assert_eq!(prefetcher.claim_next_span("another", 0, later), Some(0));
     }
 }
