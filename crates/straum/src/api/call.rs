@@ -305,6 +305,7 @@ impl ApiCall {
         if is_sufficient(&self.context.authorizer(&image)) {
             return Ok(image);
         }
+        drop(image); // It may be replaced during the wait.
         Box::pin(self.read_barrier()).await
     }
 
