@@ -163,9 +163,9 @@ struct AdmittedBatch {
     /// The encoded batch. Empty once it has been moved into the write batch.
     bytes: Bytes,
     size_bytes: usize,
-    /// The log names of the topic's partitions, until the batch is in the write batch. A response
-    /// may wait long for its turn, and must not keep an old version of them in memory.
-    logs: Option<Arc<[Box<str>]>>,
+    /// The name of the partition's log. It is a copy, because a request may wait long, and must not
+    /// keep an old version of the topic in memory.
+    log: Box<str>,
     traffic: Arc<TopicTraffic>,
     topic_id: Uuid,
     is_diskless: bool,
@@ -436,7 +436,7 @@ fn admit_batches(
     let now_ms = system::now().time_ms;
     let (mut recompressed_bytes, mut record_errors) = (0, MAX_RECORD_ERRORS);
     let mut admit = |topic: &Topic, partition, records: &Bytes, invalid_records: &mut Vec<_>| {
-        topic.log_name(partition).ok_or(UNKNOWN_PARTITION)?;
+        let log = topic.log_name(partition).ok_or(UNKNOWN_PARTITION)?;
         if !(-1..=1).contains(&request.acks) {
             return Err((ResponseError::InvalidRequiredAcks, "acks must be 0, 1 or -1").into());
         }
@@ -466,7 +466,7 @@ fn admit_batches(
             size_bytes: batch.bytes.len(),
             bytes: batch.bytes,
             traffic: Arc::clone(&topic.traffic),
-            logs: Some(Arc::clone(&topic.logs)),
+            log: log.into(),
             topic_id: topic.id,
             is_diskless: topic.configs.is_diskless(),
             has_append_time: topic.configs.uses_log_append_time(),
@@ -587,7 +587,6 @@ impl PartitionAppend {
         named: Option<NamedTransaction>,
     ) {
         let Ok(admitted) = &mut self.admitted else { return };
-        let Some(logs) = admitted.logs.take() else { return };
         let mut transaction = None;
         if let Some(named) = named.filter(|_| admitted.header.is_transactional) {
             let producer = admitted.header.producer;
@@ -598,7 +597,7 @@ impl PartitionAppend {
             }
         }
         let (header, mut bytes) = (&admitted.header, mem::take(&mut admitted.bytes));
-        let log = &logs[self.partition.unsigned_abs() as usize];
+        let log = &*admitted.log;
         admitted.log_start_offset =
             broker.engine().bounds(log).map_or(0, |bounds| bounds.start_offset);
         if admitted.has_append_time {

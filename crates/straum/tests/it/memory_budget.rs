@@ -293,6 +293,23 @@ async fn queued_produce_response_keeps_no_old_version_of_its_topic() {
 }
 
 #[tokio::test]
+async fn produce_that_waits_for_the_broker_thread_does_not_share_the_log_names() {
+    let server = small_server();
+    let mut client = Client::new(&server);
+    client.create_topic("t", 1, &[]).await;
+    let logs = Arc::downgrade(&server.broker.image().topic("t").unwrap().logs);
+    let blocker = crate::write_path::block_broker_thread(&server.broker);
+    let holders = logs.strong_count();
+
+    client.send(&encode_frame(&produce_request("t", vec![(0, batch_of(1))]), 9, 1)).await;
+    sleep(Duration::from_millis(50)).await; // A slower request only weakens the test.
+
+    assert_eq!(logs.strong_count(), holders);
+    drop(blocker);
+    assert!(client.receive().await.is_some());
+}
+
+#[tokio::test]
 async fn connection_with_a_large_history_is_evicted_while_it_is_muted_or_waits_for_memory() {
     for is_muted in [true, false] {
         let server = small_server();
