@@ -2,6 +2,7 @@
 //! space. Tools query all brokers and add up the sizes.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 
 use kafka_protocol::messages::describe_log_dirs_request::DescribableLogDirTopic;
 use kafka_protocol::messages::describe_log_dirs_response::{
@@ -12,7 +13,6 @@ use kafka_protocol::messages::{DescribeLogDirsRequest, DescribeLogDirsResponse, 
 use super::{saturating_i64, to_wire_string};
 use crate::api::call::{ApiCall, CloseConnection, RequestContext};
 use crate::broker::Broker;
-use crate::metadata::topics::Topic;
 
 /// The memory of a topic's entry in the list of topics to describe, in bytes.
 const TOPIC_BYTES: usize = 256;
@@ -36,10 +36,12 @@ pub(crate) async fn handle(
         topics.into_iter().map(partitions).collect::<HashMap<_, HashSet<_>>>()
     });
     let topics = all_topics.into_iter().filter_map(|topic| match &mut requested {
-        None => Some((topic.clone(), None)),
-        Some(requested) => Some((topic.clone(), Some(requested.remove(&*topic.name)?))),
+        None => Some((Arc::clone(&topic.name), None)),
+        Some(requested) => Some((Arc::clone(&topic.name), Some(requested.remove(&*topic.name)?))),
     });
-    let mut topics = call.read_each(topics.collect(), describe_topic).await?;
+    let topics = topics.collect();
+    drop(image); // The jobs may wait long, and outlive a closed connection.
+    let mut topics = call.read_each(topics, describe_topic).await?;
     topics.retain(|topic| !topic.partitions.is_empty());
     let data_dir = call.server.broker.read_local(|broker| broker.data_dir().to_owned()).await?;
     let dir = DescribeLogDirsResult::default()
@@ -56,9 +58,12 @@ pub(crate) async fn handle(
 
 fn describe_topic(
     broker: &Broker,
-    _: &RequestContext,
-    (topic, requested): &(Topic, Option<HashSet<i32>>),
+    context: &RequestContext,
+    (name, requested): &(Arc<str>, Option<HashSet<i32>>),
 ) -> DescribeLogDirsTopic {
+    let Ok(topic) = context.authorizer(broker.image()).topic_as_cluster_admin(name) else {
+        return DescribeLogDirsTopic::default();
+    };
     let is_requested =
         |index| requested.as_ref().is_none_or(|requested| requested.contains(&index));
     let partitions = (0..)
