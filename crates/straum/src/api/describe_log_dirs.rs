@@ -42,6 +42,10 @@ pub(crate) async fn handle(
     let topics = topics.collect();
     drop(image); // The jobs may wait long, and outlive a closed connection.
     let mut topics = call.read_each(topics, describe_topic).await?;
+    // If the permission has ended meanwhile, the remaining topics are missing.
+    if let Err(error) = call.context.authorizer(&call.server.broker.image()).all_topics() {
+        return Ok(DescribeLogDirsResponse::default().with_error_code(error.code()));
+    }
     topics.retain(|topic| !topic.partitions.is_empty());
     let data_dir = call.server.broker.read_local(|broker| broker.data_dir().to_owned()).await?;
     let dir = DescribeLogDirsResult::default()

@@ -22,8 +22,9 @@ use kafka_protocol::messages::delete_topics_request::DeleteTopicState;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::{
     AddOffsetsToTxnRequest, ConsumerGroupHeartbeatRequest, CreateAclsRequest, DeleteAclsRequest,
-    DeleteRecordsRequest, DeleteTopicsRequest, DescribeAclsRequest, EndTxnRequest,
-    HeartbeatRequest, InitProducerIdRequest, ListGroupsRequest, MetadataRequest, TransactionalId,
+    DeleteRecordsRequest, DeleteTopicsRequest, DescribeAclsRequest, DescribeLogDirsRequest,
+    EndTxnRequest, HeartbeatRequest, InitProducerIdRequest, ListGroupsRequest, MetadataRequest,
+    TransactionalId,
 };
 use straum::api::APIS;
 use straum::api::server::ServerState;
@@ -415,6 +416,13 @@ async fn block_broker_thread(server: &ServerState, batch: WriteBatch) -> mpsc::S
     release
 }
 
+async fn deletion_of_first_acl(server: &ServerState) -> WriteBatch {
+    let binding = server
+        .broker
+        .read(|broker| broker.engine().registers(ACL_PREFIX).next().unwrap().0.to_owned());
+    delete_register(&binding.await.unwrap()).into()
+}
+
 #[tokio::test]
 async fn request_that_waits_for_the_broker_thread_keeps_no_image_alive() {
     let server = server_with_acls();
@@ -452,11 +460,7 @@ async fn fetch_that_has_waited_for_the_broker_thread_is_authorized_again() {
         (Client::authenticated_as(&server, ADMIN), Client::authenticated_as(&server, EVE));
     admin.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
     allow(&mut admin, EVE, Operation::Read, topic_resource("t")).await;
-    let binding = server
-        .broker
-        .read(|broker| broker.engine().registers(ACL_PREFIX).next().unwrap().0.to_owned());
-    let blocker =
-        block_broker_thread(&server, delete_register(&binding.await.unwrap()).into()).await;
+    let blocker = block_broker_thread(&server, deletion_of_first_acl(&server).await).await;
 
     let ((error_code, ..), ()) = tokio::join!(eve.fetch("t", 0), async {
         sleep(Duration::from_millis(50)).await; // A slower request only weakens the test.
@@ -464,4 +468,28 @@ async fn fetch_that_has_waited_for_the_broker_thread_is_authorized_again() {
     });
 
     assert_eq!(error_code, ResponseError::TopicAuthorizationFailed.code());
+}
+
+#[tokio::test]
+async fn log_dirs_are_not_described_in_part_when_the_permission_ends() {
+    let server = server_with_acls();
+    let (mut admin, mut eve) =
+        (Client::authenticated_as(&server, ADMIN), Client::authenticated_as(&server, EVE));
+    admin.create_topic("t", 1, &[]).await;
+    let cluster = (ResourceType::Cluster, PatternType::Literal, "kafka-cluster");
+    allow(&mut admin, EVE, Operation::Describe, cluster).await;
+    let revocation = deletion_of_first_acl(&server).await;
+    let request = DescribeLogDirsRequest::default().with_topics(None);
+    let pause = Duration::from_millis(50); // A slower request only weakens the test.
+    let barrier_blocker = block_broker_thread(&server, WriteBatch::default()).await;
+
+    let (response, ()) = tokio::join!(eve.call(&request, 4), async {
+        sleep(pause).await;
+        drop(barrier_blocker);
+        std::thread::sleep(pause); // The read barrier completes, but the request cannot continue.
+        let _blocker = block_broker_thread(&server, revocation).await;
+        sleep(pause).await;
+    });
+
+    assert_eq!(response.error_code, ResponseError::ClusterAuthorizationFailed.code());
 }
