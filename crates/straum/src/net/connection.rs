@@ -75,7 +75,7 @@ const MAX_LATE_BACKLOG: Duration = Duration::from_secs(1);
 /// How long responses are still sent after the client has half-closed the connection.
 const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-const EVICTED: &str = "other clients need the memory that this one holds: it is slow, or the broker's --memory is too small";
+const EVICTED: &str = "the broker needs the memory that this client holds: the client or the storage is slow, or the broker's --memory is too small";
 
 /// The reason a connection was closed.
 #[derive(Debug)]
