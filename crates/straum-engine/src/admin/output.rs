@@ -206,21 +206,30 @@ impl<'a> Output<'a> {
     }
 
     /// Returns a writer for a segment that supersedes all others with its first position.
-    fn segment_writer(&self, header: SortedHeader, min_generation: u32) -> SegmentWriter<()> {
+    ///
+    /// In a bucket, the generation also depends on the `anchors` so far. Runs that compete have
+    /// different numbers of them, so the late upload of one cannot overwrite that of another.
+    fn segment_writer(
+        &self,
+        header: SortedHeader,
+        min_generation: u32,
+        anchors: u32,
+    ) -> SegmentWriter<()> {
         let first = header.first_position;
         let newest = self.existing.range((first, 0)..=(first, u32::MAX)).next_back();
-        let generation = newest.map_or(0, |(_, generation)| generation.saturating_add(1));
-        SegmentWriter::in_memory(header, generation.max(min_generation))
+        let unused = newest.map_or(0, |(_, it)| it.saturating_add(1)).max(min_generation);
+        let generation = match (self.storage, FIRST_BUCKET_GENERATION.saturating_add(anchors)) {
+            (Storage::Directory(_), _) => unused,
+            (Storage::Bucket(_), generation) if generation >= unused => generation,
+            // A broker's merge has a random generation, which may leave little room above it.
+            (Storage::Bucket(_), _) => unused.saturating_add(anchors & 0xFF),
+        };
+        SegmentWriter::in_memory(header, generation)
     }
 
     /// Returns a writer for a segment that replaces several.
     pub(super) fn merge_writer(&self, header: SortedHeader, generation: u32) -> SegmentWriter<()> {
-        if let Storage::Directory(_) = self.storage {
-            return self.segment_writer(header, generation);
-        }
-        // A late upload must not overwrite that of a later copy, which has more anchors.
-        let anchors = u32::try_from(self.end.position).unwrap_or(0);
-        self.segment_writer(header, generation.max(FIRST_BUCKET_GENERATION.saturating_add(anchors)))
+        self.segment_writer(header, generation, u32::try_from(self.end.position).unwrap_or(0))
     }
 
     /// Stores a segment. `write_next` adds a little to it, and returns the trailer at the end.
@@ -264,12 +273,8 @@ impl<'a> Output<'a> {
             base_time_ms: time_ms,
             previous_checksum: self.sorted_end().checksum,
         };
-        if let Storage::Directory(_) = self.storage {
-            return self.segment_writer(header, 0);
-        }
-        // Processes that compete for a bucket have different anchors, and so use different keys.
         let anchors = u16::try_from((self.end.position - first_position) & 0xFFFF).unwrap_or(0);
-        self.segment_writer(header, FIRST_BUCKET_GENERATION + u32::from(anchors))
+        self.segment_writer(header, 0, anchors.into())
     }
 
     /// Appends a segment for the entries from `first_position` to `end`, with payloads of the logs

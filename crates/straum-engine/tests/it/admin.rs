@@ -880,6 +880,30 @@ fn late_upload_of_an_overtaken_copy_does_no_harm() {
 }
 
 #[test]
+fn overlapping_repairs_do_not_upload_to_the_same_key() {
+    let (location, mut journal, _) = populate(true, 12, 0);
+    journal.append(&topic_log(1, 0), b"p0 LOST");
+    while journal.listed_segments().len() < 3 {
+        journal.append(&topic_log(1, 0), &vec![b'p'; 30_000]);
+    }
+    let mut files = destroy(&location, "segment/", b"LOST").files();
+    // Brokers give merged segments a random generation.
+    files.insert(format!("segment/{:020}-3000000000", 0), Vec::new());
+    let slow = Location::new(true, &files);
+    slow.fail_after_writes(2); // An anchor and a segment.
+    try_repair(&slow).unwrap_err();
+    let is_late = |name: &String| name.starts_with("segment/") && !files.contains_key(name);
+    let (late, stored): (Files, Files) = slow.files().into_iter().partition(|it| is_late(&it.0));
+
+    let overtaking = Location::new(true, &stored);
+    repair(&overtaking);
+
+    assert_eq!(late.keys().filter(|name| !overtaking.files().contains_key(*name)).count(), 1);
+    let repaired = Location::new(true, &overtaking.files().into_iter().chain(late).collect());
+    assert_eq!(verify(&repaired).damage, []);
+}
+
+#[test]
 fn copy_reports_corruption_although_its_source_keeps_growing() {
     let (source, mut journal, _) = populate(false, 5, 0);
     // Each attempt copies the growing log first, since it is the older one.
