@@ -82,8 +82,8 @@ pub struct MetadataImage {
     users: ScramUsers,
     revocations_version: RegisterVersion,
     client_quotas: ClientQuotas,
-    /// For each ACL binding, credential and quota, by the hash of its register: its memory in bytes,
-    /// and what accounts for that once a newer image has replaced it.
+    /// For each ACL binding, credential and quota, and for the dynamic broker configs, by the hash of
+    /// its register: its memory in bytes, and what accounts for that once a newer image has replaced it.
     entry_pins: HashTrieMapSync<u64, (usize, OnceLock<PinGuard>)>,
     shards: Arc<[ShardOwner; SHARD_COUNT]>,
 }
@@ -136,7 +136,9 @@ impl MetadataImage {
         let stored = engine.register(register);
         let value = stored.map(|(_, value)| value);
         let unreadable = |error: serde_json::Error| UnreadableRegister::new(register, &error);
-        if [ACL_PREFIX, USER_PREFIX, QUOTA_PREFIX].iter().any(|it| register.starts_with(it)) {
+        if [ACL_PREFIX, USER_PREFIX, QUOTA_PREFIX].iter().any(|it| register.starts_with(it))
+            || register == BROKER_CONFIGS
+        {
             Arc::make_mut(image).pin_replaced_entry(register, value);
         }
         if let Some(name) = register.strip_prefix(TOPIC_PREFIX) {
@@ -528,21 +530,23 @@ mod tests {
     }
 
     #[test]
-    fn rewritten_quota_counts_as_pinned_while_an_old_image_has_it() {
-        let mut engine = Engine::in_memory();
-        let mut image = load(&engine).unwrap();
-        let register = format!(r#"{QUOTA_PREFIX}{{"user":"default","client_id":null}}"#);
-        let rates = br#"{"producer_byte_rate":1.0}"#;
-        let set = set_register(&register, rates).into();
-        write(&mut engine, &mut image, &set);
-        let earlier = Arc::clone(&image);
-        (0..3).for_each(|_| _ = write(&mut engine, &mut image, &set));
-        assert_eq!(
-            image.pinned_memory().bytes() as u64,
-            entry_bytes(&register) + rates.len() as u64
-        );
-        drop(earlier);
-        assert_eq!(image.pinned_memory().bytes(), 0);
+    fn rewritten_register_counts_as_pinned_while_an_old_image_has_it() {
+        let quota = format!(r#"{QUOTA_PREFIX}{{"user":"default","client_id":null}}"#);
+        for (register, json) in [
+            (&*quota, r#"{"producer_byte_rate":1.0}"#),
+            (BROKER_CONFIGS, r#"{"log.retention.ms":"5"}"#),
+        ] {
+            let mut engine = Engine::in_memory();
+            let mut image = load(&engine).unwrap();
+            let set = set_register(register, json.as_bytes()).into();
+            write(&mut engine, &mut image, &set);
+            let earlier = Arc::clone(&image);
+            (0..3).for_each(|_| _ = write(&mut engine, &mut image, &set));
+            let bytes = entry_bytes(register) + json.len() as u64;
+            assert_eq!(image.pinned_memory().bytes() as u64, bytes);
+            drop(earlier);
+            assert_eq!(image.pinned_memory().bytes(), 0);
+        }
     }
 
     #[test]
