@@ -363,7 +363,8 @@ pub(super) fn apply_change(
             retained.collect::<Vec<_>>().join(",").into()
         }
     };
-    let is_inherited = def.topic.is_some() && def.broker.is_some();
+    let is_inherited = def.topic.is_some() && def.broker.is_some()
+        || RETENTION_TIME_CONFIGS.iter().any(|(retention, _)| *retention == name);
     let max_bytes = if is_inherited { MAX_INHERITED_VALUE_BYTES } else { MAX_VALUE_BYTES };
     if value.len() > max_bytes {
         return Err(ConfigError::TooLong(name.to_owned(), max_bytes));
@@ -746,8 +747,10 @@ mod tests {
     #[test]
     fn long_values_are_neither_inherited_nor_copied_nor_quoted() {
         let padded = ConfigChange::Set(&format!("{:65}", 1));
-        let result = BrokerConfigs::default().alter("log.retention.ms", padded);
-        assert!(matches!(result, Err(ConfigError::TooLong(_, 64))), "{result:?}");
+        for name in ["log.retention.ms", "log.retention.hours"] {
+            let result = BrokerConfigs::default().alter(name, padded);
+            assert!(matches!(result, Err(ConfigError::TooLong(_, 64))), "{result:?}");
+        }
 
         let (mut configs, name) =
             (TopicConfigs::default(), "leader.replication.throttled.replicas");
