@@ -24,6 +24,7 @@ use uuid::Uuid;
 use crate::cluster::handshake;
 use crate::cluster::history::{self, CheckError, JournalError, Lookahead};
 use crate::cluster::peer_connections::{ControlMessage, PeerConnections};
+use crate::limits::memory::{PinGuard, PinnedMemory};
 use crate::metadata::nodes::PeerAddress;
 use crate::storage::cluster_storage::ClusterStorage;
 use crate::storage::journal_store::EntryLookup;
@@ -33,6 +34,10 @@ const NANOS_PER_MS: u64 = 1_000_000;
 
 /// The interval between trims of a journal in a database.
 const TRIM_INTERVAL_NS: u64 = 5_000 * NANOS_PER_MS;
+
+/// The total size of the entries that may wait for the broker's thread, in bytes. The replica sizes
+/// its reads by the entries that it has seen, and those that follow may be far larger.
+const MAX_QUEUED_ENTRY_BYTES: usize = 16 << 20;
 
 /// How long a broker tries to record a halt, and how long it at least leaves for telling its peers.
 const HALT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -98,7 +103,7 @@ pub enum StorageEvent {
     /// A put has completed.
     Put(ObjectLocation, PutResponse),
     /// A lookup of the entry at a position has completed. The `u64` is the request's start time.
-    Get(Position, u64, EntryLookup),
+    Get(Position, u64, EntryLookup, PinGuard),
     /// A rewrite of segments has ended. `None` if there was nothing to do, or it failed.
     Rewritten(Option<RewrittenSegments>),
     /// These objects are old enough to be deleted if they are unreferenced.
@@ -149,6 +154,8 @@ pub struct SharedJournal {
     entry_upload: Option<(Position, AbortHandle)>,
     /// The entries that are being read, each with the latest repetition of that read, if any.
     entry_reads: BTreeMap<Position, Option<AbortHandle>>,
+    /// The entries in the channel of events.
+    queued_entries: PinnedMemory,
     is_rewriting: bool,
     rewrite_at_ns: u64,
     gc_at_ns: u64,
@@ -227,6 +234,7 @@ impl SharedJournal {
             segment_upload: None,
             entry_upload: None,
             entry_reads: BTreeMap::new(),
+            queued_entries: PinnedMemory::default(),
             is_rewriting: false,
             rewrite_at_ns: limits.rewrite_pause_ns(),
             gc_at_ns: limits.gc_interval_ns,
@@ -417,7 +425,7 @@ impl SharedJournal {
             StorageEvent::Put(location, response) => {
                 self.replica.handle_put(now_ns, location, response);
             }
-            StorageEvent::Get(position, requested_at_ns, entry) => {
+            StorageEvent::Get(position, requested_at_ns, entry, _guard) => {
                 if let Some(repetition) = self.entry_reads.remove(&position).flatten() {
                     repetition.abort();
                 }
@@ -590,9 +598,11 @@ impl SharedJournal {
         if is_repeated && position != applied.position {
             return;
         }
+        let queued = self.queued_entries.clone();
         let read = self.runtime.spawn(async move {
             let lookup = store.journal.read(position, applied).await;
-            events.send(StorageEvent::Get(position, now_ns, lookup)).ok();
+            let (lookup, guard) = admit_entry(lookup, position == applied.position, &queued);
+            events.send(StorageEvent::Get(position, now_ns, lookup, guard)).ok();
         });
         let repetition = is_repeated.then(|| read.abort_handle());
         if let Some(previous) = self.entry_reads.insert(position, repetition).flatten() {
@@ -783,9 +793,37 @@ impl SharedJournal {
     }
 }
 
+/// Counts a found entry as `queued`. If too many are, and the replica does not need this one next,
+/// fails the read instead. The replica repeats it.
+fn admit_entry(
+    lookup: EntryLookup,
+    is_next: bool,
+    queued: &PinnedMemory,
+) -> (EntryLookup, PinGuard) {
+    let (lookup, bytes) = match &lookup {
+        EntryLookup::Found(_) if !is_next && queued.bytes() > MAX_QUEUED_ENTRY_BYTES => {
+            (EntryLookup::Unknown, 0)
+        }
+        EntryLookup::Found(entry) => (lookup.clone(), entry.len()),
+        _ => (lookup, 0),
+    };
+    (lookup, queued.track(bytes))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_next_entry_is_admitted_to_a_full_queue() {
+        let (queued, entry) = (PinnedMemory::default(), Bytes::from(vec![0; 6 << 20]));
+        let admit = |is_next| admit_entry(EntryLookup::Found(entry.clone()), is_next, &queued);
+        let events = [false, false, false, false, true].map(admit);
+        let is_found = events.each_ref().map(|it| matches!(it.0, EntryLookup::Found(_)));
+        assert_eq!(is_found, [true, true, true, false, true]);
+        drop(events);
+        assert_eq!(queued.bytes(), 0);
+    }
 
     /// Brokers with other limits would freeze the state at other positions.
     #[test]
