@@ -2,7 +2,7 @@
 //! storage. An applied entry is durable, so after each step the loop updates and publishes the
 //! image, then runs the completions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
@@ -279,7 +279,9 @@ impl ClusterLoop {
         let progress = self.cluster().journal.poll()?;
         let JournalProgress { applied, completed, barriers, refusing_peers } = progress;
         let now = self.broker.now;
-        self.broker.update_image(applied.registers.iter().map(|register| &**register));
+        // Each change of the broker configs would otherwise rebuild all topics.
+        let (registers, mut seen) = (applied.registers.iter().map(|it| &**it), HashSet::new());
+        self.broker.update_image(registers.filter(|register| seen.insert(*register)));
         let changed =
             |prefix| applied.registers.iter().any(|register| register.starts_with(prefix));
         if changed(CLUSTER_ID) && !self.broker.is_cluster_creator() {
