@@ -441,7 +441,7 @@ fn merge_segments(output: &mut Output<'_>, state: &State) -> Result<()> {
         let sources: Vec<_> =
             remaining[run.clone()].iter().map(|listed| Arc::new(listed.sorted)).collect();
         let mut merge = SegmentMerge::new(output.storage, &sources)?;
-        let writer = output.merge_writer(merge.header, merge.generation);
+        let writer = output.segment_writer(merge.header, merge.generation);
         let sorted = output.store(writer, |writer| {
             merge.write_next_with(&log_start_lookup(state), writer, &mut |chunk| vec![chunk])
         })?;

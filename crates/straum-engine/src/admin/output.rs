@@ -206,30 +206,19 @@ impl<'a> Output<'a> {
     }
 
     /// Returns a writer for a segment that supersedes all others with its first position.
-    ///
-    /// In a bucket, the generation also depends on the `anchors` so far. Runs that compete have
-    /// different numbers of them, so the late upload of one cannot overwrite that of another.
-    fn segment_writer(
+    pub(super) fn segment_writer(
         &self,
         header: SortedHeader,
         min_generation: u32,
-        anchors: u32,
     ) -> SegmentWriter<()> {
         let first = header.first_position;
         let newest = self.existing.range((first, 0)..=(first, u32::MAX)).next_back();
         let unused = newest.map_or(0, |(_, it)| it.saturating_add(1)).max(min_generation);
-        let generation = match (self.storage, FIRST_BUCKET_GENERATION.saturating_add(anchors)) {
-            (Storage::Directory(_), _) => unused,
-            (Storage::Bucket(_), generation) if generation >= unused => generation,
-            // A broker's merge has a random generation, which may leave little room above it.
-            (Storage::Bucket(_), _) => unused.saturating_add(anchors & 0xFF),
+        let generation = match self.storage {
+            Storage::Directory(_) => unused,
+            Storage::Bucket(_) => bucket_generation(unused, self.end.position),
         };
         SegmentWriter::in_memory(header, generation)
-    }
-
-    /// Returns a writer for a segment that replaces several.
-    pub(super) fn merge_writer(&self, header: SortedHeader, generation: u32) -> SegmentWriter<()> {
-        self.segment_writer(header, generation, u32::try_from(self.end.position).unwrap_or(0))
     }
 
     /// Stores a segment. `write_next` adds a little to it, and returns the trailer at the end.
@@ -273,8 +262,7 @@ impl<'a> Output<'a> {
             base_time_ms: time_ms,
             previous_checksum: self.sorted_end().checksum,
         };
-        let anchors = u16::try_from((self.end.position - first_position) & 0xFFFF).unwrap_or(0);
-        self.segment_writer(header, 0, anchors.into())
+        self.segment_writer(header, 0)
     }
 
     /// Appends a segment for the entries from `first_position` to `end`, with payloads of the logs
@@ -390,5 +378,38 @@ impl<'a> Output<'a> {
         let sorted = self.store(writer, |writer| Ok(contents.write_next(state, writer)))?;
         self.segments.push(ListedSegment { sorted, data_objects: Vec::new(), is_packed: true });
         Ok(())
+    }
+}
+
+/// Returns the first generation from `unused` on whose low 16 bits are those of the journal's `end`.
+///
+/// A run uploads only after it has appended an anchor, so no two runs upload at the same `end`. The
+/// late upload of a stalled run therefore cannot overwrite a segment of another one.
+fn bucket_generation(unused: u32, end: Position) -> u32 {
+    let first = unused.max(FIRST_BUCKET_GENERATION);
+    let step = end.wrapping_sub(first.into()) & 0xFFFF;
+    first.saturating_add(step as u32)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn runs_with_different_anchors_never_choose_the_same_generation() {
+        let mut ends = BTreeMap::new();
+        for end in 0..300 {
+            for unused in [0, 65_540, 65_700, 131_000, 2_000_000_000] {
+                let generation = bucket_generation(unused, end);
+                assert!(generation >= unused.max(FIRST_BUCKET_GENERATION));
+                assert_eq!(*ends.entry(generation).or_insert(end), end);
+            }
+        }
+    }
+
+    #[test]
+    fn repeated_merges_do_not_use_up_the_generations() {
+        let last = (1..=1_000).fold(0, |last, run| bucket_generation(last + 1, 4 * run));
+        assert_eq!(last, FIRST_BUCKET_GENERATION + 4_000);
     }
 }

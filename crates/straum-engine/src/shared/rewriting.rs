@@ -314,14 +314,14 @@ impl SegmentRewriteJob {
     }
 
     /// Returns a generation that differs from those of listed segments and of other replicas'
-    /// concurrent rewrites. Generation 0 marks a snapshot, and the largest one is invalid.
+    /// concurrent rewrites. Generation 0 marks a snapshot, and a repair needs room above it.
     fn unused_generation(&self) -> u32 {
         let segments = &self.list.segments;
-        let mut generation = (self.instance >> 32) as u32;
-        while [0, u32::MAX].contains(&generation)
+        let mut generation = (self.instance >> 32) as u32 % (1 << 31);
+        while generation == 0
             || segments.iter().any(|listed| listed.sorted.trailer.generation == generation)
         {
-            generation = generation.wrapping_add(1);
+            generation += 1;
         }
         generation
     }
