@@ -184,7 +184,8 @@ impl Assessment {
     }
 
     /// Emits placeholders up to offset `end`. Lost control records of aborts are restored, because
-    /// consumers would otherwise also skip the producer's next transaction.
+    /// consumers would otherwise also skip the producer's next transaction. A placeholder ends where
+    /// an open transaction starts, because they cannot read past one that spans the last stable offset.
     fn emit_placeholders(
         &self,
         slot: u32,
@@ -199,7 +200,9 @@ impl Assessment {
         self.findings.check_lost(log.id, cursor.0..end)?;
         let aborts = self.aborts.range((slot, cursor.0)..(slot, end));
         let markers = aborts.map(|((_, offset), abort)| (*offset, Some(abort.producer)));
-        for (offset, producer) in markers.chain([(end, None)]) {
+        let starts = self.view.state.logs.unstable.open_starts(slot, cursor.0..end);
+        let boundaries = starts.chain([end]).map(|offset| (offset, None)).chain(markers);
+        for (offset, producer) in boundaries.collect::<BTreeMap<_, _>>() {
             let placeholder = self.format.placeholder_for(name);
             let marker = producer.map(self.format.abort_marker);
             let placeholders =

@@ -8,6 +8,7 @@ mod tests;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::State;
@@ -139,6 +140,15 @@ impl UnstableOffsets {
         let ended = self.ended.range((slot, 0)..).next().map(|(entry_key, _)| *entry_key);
         let ended = ended.filter(|entry_key| entry_key.0 == slot).map(|(_, first)| first);
         self.first_open(slot).into_iter().chain(ended).min()
+    }
+
+    /// Returns the first offsets of the open transactions in the log in `slot`, within `offsets`.
+    pub(crate) fn open_starts(
+        &self,
+        slot: u32,
+        offsets: Range<Offset>,
+    ) -> impl Iterator<Item = Offset> {
+        self.open.range((slot, offsets.start)..(slot, offsets.end)).map(|((_, first), _)| *first)
     }
 
     fn first_open(&self, slot: u32) -> Option<Offset> {

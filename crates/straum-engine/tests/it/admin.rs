@@ -13,7 +13,7 @@ use journal::{Contents, Files, Journal, Key, Location, Workload, format, topic_l
 use straum_engine::admin::{self, AdminError, DumpItem, Report};
 use straum_engine::{
     Append, COMPACTED_PREFIX, Command, DeadLetters, DeliveryRules, OffsetCommitMode, OpenError,
-    Outcome, ProducerEpoch, ProducerSequence, ShareAction, ShareCommand, ShareRanges,
+    Outcome, ProducerEpoch, ProducerSequence, ReadBudget, ShareAction, ShareCommand, ShareRanges,
     TransactionEnd, TransactionalProducer, Transition, system,
 };
 
@@ -1631,6 +1631,32 @@ fn copy_is_not_resumed_without_its_first_segment() {
     let (backup, source, _) = interrupted_backup(true);
     let resumed = copy(&source, &destroy(&backup, "segment/", b"STRAUM"));
     assert!(matches!(resumed, Err(AdminError::CorruptDestination(_))), "{resumed:?}");
+}
+
+#[test]
+fn placeholder_does_not_span_the_last_stable_offset() {
+    let (location, mut journal, _) = populate(false, 12, 0);
+    let log = &topic_log(1, 0);
+    let ProducerEpoch { id, epoch } = journal.engine().transaction("x").unwrap().producer;
+    let producer = Some(ProducerSequence { id, epoch, first_sequence: 0 });
+    let open = Append { producer, transaction: Some(0), ..Append::new(log, b"d\x01") };
+    journal.write(&[Command::Append(Append::new(log, b"p0 LOST")), Command::Append(open)]);
+    (0..150).for_each(|_| _ = journal.append(log, b"p0"));
+    journal.finish_maintenance();
+    let mut files = location.files();
+    for bytes in files.values_mut() {
+        if let Some(pos) = bytes.windows(4).position(|window| window == b"LOST") {
+            bytes[pos] ^= 1;
+        }
+    }
+    let corrupt = Location::new(false, &files);
+
+    repair(&corrupt);
+
+    let repaired = corrupt.start(false).unwrap();
+    assert_eq!(repaired.engine().bounds(log).unwrap().last_stable_offset, 1);
+    let plan = repaired.engine().read(log, 1, 1, &mut ReadBudget::new(1 << 20, 0)).unwrap();
+    assert_eq!(plan.fetch().unwrap().iter().next().unwrap().offset, 1);
 }
 
 #[test]
