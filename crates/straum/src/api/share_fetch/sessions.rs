@@ -146,22 +146,34 @@ impl ShareSessions {
         Arc::new(Self { sessions, opened_count, unreleased, memory, releasing, broker, metrics })
     }
 
-    /// Makes a session's reservation cover `bytes`. Returns whether there is memory for that.
+    /// Makes a session's reservation cover `bytes`. Returns whether there is memory for that. If
+    /// not, the session keeps what it has, because it stays in memory until its locks are released.
     fn reserve(&self, call: &ApiCall, state: &mut SessionState, bytes: usize) -> bool {
-        if state.memory.as_ref().is_some_and(|(memory, _)| memory.bytes() >= bytes) {
+        let held = state.memory.as_ref().map(|(memory, _)| memory);
+        let growth_bytes = bytes.saturating_sub(held.map_or(0, SessionMemory::bytes));
+        if growth_bytes == 0 {
             return true;
         }
-        // Any connection may continue a session, but a reservation would keep a closed one charged.
-        let owner = state.memory.take().map(|(memory, _)| Arc::clone(memory.account()));
-        let account = owner.as_ref().unwrap_or(call.scope.memory.account());
         let headroom_bytes = self.broker.memory().clients_bytes / 8;
-        if bytes > SMALL_SESSION_BYTES && bytes + headroom_bytes > self.memory.available_permits() {
+        if bytes > SMALL_SESSION_BYTES
+            && growth_bytes + headroom_bytes > self.memory.available_permits()
+        {
             return false;
         }
-        let Ok(permits) = u32::try_from(bytes) else { return false };
-        let permit = Arc::clone(&self.memory).try_acquire_many_owned(permits);
-        state.memory = account.try_reserve_spare(bytes).map(SessionMemory::new).zip(permit.ok());
-        state.memory.is_some()
+        // Any connection may continue a session, but a reservation would keep a closed one charged.
+        let account = held.map_or(call.scope.memory.account(), SessionMemory::account);
+        let Ok(permits) = u32::try_from(growth_bytes) else { return false };
+        let permit = Arc::clone(&self.memory).try_acquire_many_owned(permits).ok();
+        let Some((growth, permit)) = account.try_reserve_spare(growth_bytes).zip(permit) else {
+            return false;
+        };
+        if let Some((memory, held_permit)) = &mut state.memory {
+            memory.resize(bytes); // Takes the place of `growth`.
+            held_permit.merge(permit);
+        } else {
+            state.memory = Some((SessionMemory::new(growth), permit));
+        }
+        true
     }
 
     /// Resolves when every session has ended, and the write that releases its locks is complete.

@@ -20,7 +20,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::membership::heartbeat;
-use super::queue::{ACCEPT, OFFSET_RESET, Queue, RELEASE, RENEW, acquired, partition};
+use super::queue::{ACCEPT, Consumer, OFFSET_RESET, Queue, RELEASE, RENEW, acquired, partition};
 use crate::authorization::{ADMIN, ALICE, allow, delete_acls, topic_resource};
 use crate::client_scenarios::delete_records;
 use crate::common::{
@@ -263,29 +263,33 @@ async fn lookups_of_one_request_do_not_wait_for_each_others_memory() {
 
 #[tokio::test]
 async fn long_list_of_aborted_transactions_is_not_kept_without_memory() {
-    let mut queue = Queue::create(&[small_server()], 0).await;
-    queue.set("share.isolation.level", "read_committed").await;
-    let mut producers = Vec::new();
-    for id in 0..10_000 {
-        let mut producer = TxnProducer::new(&mut queue.admin, id.to_string().leak(), 2).await;
-        producer.send(&mut queue.admin, "t", "v").await;
-        producers.push(producer);
-    }
-    queue.produce(1).await;
-    for mut producer in producers {
-        assert_eq!(producer.end_txn(&mut queue.admin, false).await, 0);
-    }
-    assert_eq!(delete_records(&mut queue.admin, "t", 10_000).await.0, 0);
-    let mut a = queue.consumer(0, "a").await;
-    a.max_records = 1;
-    let memory = &queue.servers[0].limits.memory;
-    let hog = memory.open_account("hog".into(), 1).empty_reservation();
+    for (count, fits) in [(1, true), (2_500, false)] {
+        let mut queue = Queue::create(&[small_server()], 0).await;
+        queue.set("share.isolation.level", "read_committed").await;
+        let mut producers = Vec::new();
+        for id in 0..count {
+            let mut producer = TxnProducer::new(&mut queue.admin, id.to_string().leak(), 2).await;
+            producer.send(&mut queue.admin, "t", "v").await;
+            producers.push(producer);
+        }
+        queue.produce(1).await;
+        for mut producer in producers {
+            assert_eq!(producer.end_txn(&mut queue.admin, false).await, 0);
+        }
+        assert_eq!(delete_records(&mut queue.admin, "t", count).await.0, 0);
+        let mut a = queue.consumer(0, "a").await;
+        a.max_records = 1;
+        let memory = &queue.servers[0].limits.memory;
+        let hog = memory.open_account("hog".into(), 1).empty_reservation();
 
-    hog.resize(memory.capacity_bytes() - memory.usage().used_bytes - 400_000);
-    assert_eq!(a.try_poll().await, []);
-    hog.resize(0);
+        hog.resize(memory.capacity_bytes() - memory.usage().used_bytes - 100_000);
+        assert_eq!(a.try_poll().await.len(), usize::from(fits), "{count}");
+        hog.resize(0);
 
-    assert_eq!(a.poll().await, [(10_000, 10_000, 1)]);
+        if !fits {
+            assert_eq!(a.poll().await, [(count, count, 1)]);
+        }
+    }
 }
 
 #[tokio::test]
@@ -318,9 +322,8 @@ async fn closed_connection_keeps_nothing_while_it_is_muted() {
     assert_eq!(queue.consumer(0, "b").await.poll().await, [(0, 0, 2)]);
 }
 
-#[tokio::test]
-async fn large_idle_sessions_leave_memory_for_requests_and_for_small_sessions() {
-    let mut queue = Queue::create(&[small_server()], 1).await;
+/// Opens sessions with a long group id until the broker rejects one.
+async fn open_large_sessions(queue: &mut Queue) -> Vec<Consumer> {
     let (mut idle, group) = (Vec::new(), group_id(&"g".repeat(32_000)));
     loop {
         let mut consumer = queue.consumer(0, "a").await;
@@ -332,9 +335,40 @@ async fn large_idle_sessions_leave_memory_for_requests_and_for_small_sessions() 
             code => break assert_eq!(code, ShareSessionLimitReached.code()),
         }
     }
+    idle
+}
+
+#[tokio::test]
+async fn large_idle_sessions_leave_memory_for_requests_and_for_small_sessions() {
+    let mut queue = Queue::create(&[small_server()], 1).await;
+    let idle = open_large_sessions(&mut queue).await;
     let memory = &queue.servers[0].limits.memory;
     assert!(idle.len() > 100 && memory.usage().used_bytes < memory.capacity_bytes() / 4);
     assert_eq!(queue.consumer(0, "b").await.poll().await, [(0, 0, 1)]);
+}
+
+#[tokio::test]
+async fn session_that_cannot_grow_keeps_its_memory_until_its_locks_are_released() {
+    let mut queue = Queue::create(&[small_server()], 1).await;
+    let mut a = queue.consumer(0, "a").await;
+    assert_eq!(a.poll().await, [(0, 0, 1)]);
+    let (server, mut request) = (Arc::clone(&a.server), a.fetch_request(&[]).with_max_wait_ms(0));
+    let partitions = |count| {
+        (0..count).map(|index| FetchPartition::default().with_partition_index(index)).collect()
+    };
+    request.topics[0].partitions = partitions(5_000); // The session then takes 240 kB.
+    assert_eq!(a.client.call(&request, 1).await.error_code, 0);
+    let _idle = open_large_sessions(&mut queue).await;
+    request.topics[0].partitions = partitions(6_000);
+    request.share_session_epoch += 1;
+    let _blocker = crate::write_path::block_broker_thread(&server.broker);
+    let used_bytes = || server.limits.memory.usage().used_bytes;
+    let before = used_bytes();
+
+    assert_eq!(a.client.call(&request, 1).await.error_code, ShareSessionLimitReached.code());
+
+    sleep(Duration::from_millis(50)).await; // A slower release of the request only weakens the test.
+    assert!(used_bytes() + 200_000 > before, "{} of {before} bytes", used_bytes());
 }
 
 #[tokio::test]
