@@ -39,16 +39,17 @@ const WRITE: &str = "
     INSERT INTO straum.object_parts SELECT id, $2, $3 FROM upload ON CONFLICT DO NOTHING";
 
 /// Gives the upload `$1` the key `$2`, if it has all of its `$3` bytes. The count makes the delete
-/// run first.
+/// run first, and the lock keeps [`SWEEP`] from abandoning the upload after that delete.
 const PUBLISH: &str = "
     WITH complete AS (
-        SELECT FROM straum.object_parts JOIN straum.objects ON id = object
-        WHERE object = $1 AND NOT is_deleted HAVING sum(length(bytes)) = $3
+        SELECT FROM straum.object_parts, (
+            SELECT FROM straum.objects WHERE id = $1 AND NOT is_deleted FOR NO KEY UPDATE
+        ) upload WHERE object = $1 HAVING sum(length(bytes)) = $3
     ), replaced AS (
         DELETE FROM straum.objects USING complete WHERE key = $2 AND id <> $1 RETURNING id
     ), published AS (
         UPDATE straum.objects SET key = $2, size = $3, modified_at = now() FROM complete
-        WHERE id = $1 AND NOT is_deleted AND (SELECT count(*) FROM replaced) >= 0
+        WHERE id = $1 AND (SELECT count(*) FROM replaced) >= 0
         RETURNING id
     )
     SELECT EXISTS (SELECT FROM published) FROM straum.barrier()";
