@@ -65,15 +65,19 @@ enum Slot {
     Missing,
     /// The entry at this position. The bytes are unverified if another position was asked for.
     Holds(Position, Bytes),
-    Corrupt,
+    /// No intact entry. `is_current` is whether it was once the entry that was asked for.
+    Corrupt {
+        is_current: bool,
+    },
 }
 
 impl Slot {
     /// Interprets the object in the slot of `position`.
     fn decode(position: Position, mut object: Bytes) -> Self {
-        let Some(prefix) = object.first_chunk().copied().map(u64::from_le_bytes) else {
-            return Self::Corrupt;
-        };
+        let prefix = object.first_chunk().copied().map(u64::from_le_bytes);
+        let corrupt =
+            Self::Corrupt { is_current: position < RING_ENTRIES || prefix == Some(position) };
+        let Some(prefix) = prefix else { return corrupt };
         let entry = object.split_off(8);
         let previous_lap = position.checked_sub(RING_ENTRIES);
         let stated = Some(prefix).filter(|prefix| prefix % RING_ENTRIES == position % RING_ENTRIES);
@@ -85,7 +89,7 @@ impl Slot {
         });
         // Nobody needs the entry of the previous lap anymore, so it may be corrupt.
         let stored = verified.or(stated.filter(|stated| Some(*stated) == previous_lap));
-        stored.map_or(Self::Corrupt, |stored| Self::Holds(stored, entry))
+        stored.map_or(corrupt, |stored| Self::Holds(stored, entry))
     }
 }
 
@@ -198,7 +202,7 @@ impl Ring {
             Slot::Holds(stored, _) if stored < position => {
                 self.replaceable_version(position).map(PutMode::Update).ok_or(PutResponse::Unknown)
             }
-            Slot::Holds(..) | Slot::Corrupt => Err(PutResponse::AlreadyExists),
+            Slot::Holds(..) | Slot::Corrupt { .. } => Err(PutResponse::AlreadyExists),
         })
     }
 
@@ -222,7 +226,7 @@ impl Ring {
             ) => Ok(match self.read_slot(position).await? {
                 Slot::Holds(stored, _) if stored < position => PutResponse::Unknown,
                 Slot::Missing => PutResponse::Unknown,
-                Slot::Holds(..) | Slot::Corrupt => PutResponse::AlreadyExists,
+                Slot::Holds(..) | Slot::Corrupt { .. } => PutResponse::AlreadyExists,
             }),
             Err(error) => Err(error),
         }
@@ -264,15 +268,14 @@ impl Ring {
         sampled.extend(listed.iter().rev().take(SAMPLED_SLOTS).map(|(slot, _)| *slot));
         sampled.sort_unstable();
         sampled.dedup();
-        let read =
-            |other: &u64| self.read_slot(position + (other + RING_ENTRIES - slot) % RING_ENTRIES);
-        let later =
-            try_join_all(sampled.iter().map(read)).await?.into_iter().filter_map(
-                |slot| match slot {
-                    Slot::Holds(stored, _) if stored > position => Some(stored),
-                    _ => None,
-                },
-            );
+        let positions =
+            sampled.iter().map(|other| position + (other + RING_ENTRIES - slot) % RING_ENTRIES);
+        let slots = try_join_all(positions.clone().map(|it| self.read_slot(it))).await?;
+        let later = positions.zip(slots).filter_map(|(candidate, slot)| match slot {
+            Slot::Holds(stored, _) if stored > position => Some(stored),
+            Slot::Corrupt { is_current: true } => Some(candidate),
+            _ => None,
+        });
         Ok(later.min())
     }
 
@@ -319,7 +322,7 @@ impl JournalStore for Ring {
                 Ok(Slot::Holds(stored, entry)) if stored == position => EntryLookup::Found(entry),
                 Ok(Slot::Holds(stored, _)) if stored > position => EntryLookup::Overwritten,
                 Ok(Slot::Holds(..) | Slot::Missing) => EntryLookup::Absent,
-                Ok(Slot::Corrupt) => EntryLookup::Corrupt,
+                Ok(Slot::Corrupt { .. }) => EntryLookup::Corrupt,
                 Err(error) => {
                     tracing::warn!(store = ?self.store, position, %error, "object storage read failed");
                     EntryLookup::Unknown
@@ -358,7 +361,7 @@ impl JournalStore for Ring {
                     StoredEntry::Found(entry.into())
                 }
                 Slot::Holds(..) | Slot::Missing => StoredEntry::Absent,
-                Slot::Corrupt => StoredEntry::Corrupt,
+                Slot::Corrupt { .. } => StoredEntry::Corrupt,
             })
         })))
     }
@@ -397,10 +400,27 @@ mod tests {
 
     use super::*;
 
+    fn empty_ring() -> Ring {
+        let store = Store::new(Arc::new(InMemory::new()), Path::ROOT, None, Handle::current());
+        Ring::new(Arc::new(store))
+    }
+
+    #[tokio::test]
+    async fn corrupt_entry_beyond_a_gap_is_found_unless_it_is_of_the_previous_lap() {
+        for (corrupt, gap, found) in [
+            (7, 5, Some(7)),
+            (RING_ENTRIES + 7, RING_ENTRIES + 5, Some(RING_ENTRIES + 7)),
+            (7, RING_ENTRIES + 5, None),
+        ] {
+            let ring = empty_ring();
+            ring.write_slot(corrupt, vec![0; 100].into(), PutMode::Create).await.unwrap();
+            assert_eq!(ring.find_entry_after(gap).await.unwrap(), found);
+        }
+    }
+
     #[tokio::test]
     async fn only_a_few_large_entries_are_read_ahead() {
-        let store = Store::new(Arc::new(InMemory::new()), Path::ROOT, None, Handle::current());
-        let ring = Ring::new(Arc::new(store));
+        let ring = empty_ring();
         for (position, size_bytes) in [(0, 1 << 20), (1, 1 << 18)] {
             ring.put_entry(position, vec![0; size_bytes].into()).await.unwrap();
         }
