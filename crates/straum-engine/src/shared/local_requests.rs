@@ -122,6 +122,11 @@ impl LocalRequestQueue {
         self.queued_bytes
     }
 
+    /// Returns whether new requests must be rejected, also those that would be buffered first.
+    pub(super) fn is_full(&self) -> bool {
+        self.queued_bytes >= MAX_QUEUED_BYTES
+    }
+
     /// Returns whether the queue should be given more requests.
     pub(super) fn has_capacity(&self) -> bool {
         self.queued_bytes < 8 * self.profile.max_group_bytes()

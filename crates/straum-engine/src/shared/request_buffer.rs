@@ -140,6 +140,7 @@ impl RequestBuffer {
         // Behind a stalled upload, this request would in turn hold up all of its other logs.
         let is_stalled = |oldest: &BufferedRequests| now_ns >= oldest.first_arrival_ns + STALL_NS;
         if self.buffered_bytes >= MAX_BUFFERED_BYTES
+            || local.is_full()
             || may_overtake && self.flushed.front().is_some_and(is_stalled)
         {
             return Err(Rejection::NoCapacity(
@@ -364,6 +365,25 @@ mod tests {
             assert!(buffer.open.body.len() < TARGET_OBJECT_BYTES);
         }
         assert!(buffer.flushed.len() <= 2 * MAX_UPLOADS);
+    }
+
+    #[test]
+    fn requests_that_follow_uploads_do_not_overfill_the_queue_of_a_slow_database() {
+        let profile = JournalProfile::Database;
+        let (mut buffer, mut local) =
+            (RequestBuffer::new(1, profile, 0), LocalRequestQueue::new(1, profile));
+        let request = |bytes| Command::Append(Append::new("log", &vec![0; bytes])).into();
+        let requests =
+            [MAX_DATABASE_REQUEST_BYTES + 1, MAX_DATABASE_REQUEST_BYTES / 2].map(request);
+        for object in 1..50 {
+            for request in &requests {
+                buffer.push(0, 1, request, &mut local).ok();
+                buffer.flush_if_due(0, &mut local, |_| 0, |_, _| ());
+            }
+            buffer.mark_uploaded(object);
+            buffer.flush_if_due(0, &mut local, |_| 0, |_, _| ());
+        }
+        assert!((60..70).contains(&(local.queued_bytes() >> 20)), "{}", local.queued_bytes());
     }
 
     #[test]
