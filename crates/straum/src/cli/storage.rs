@@ -314,7 +314,8 @@ enum Access {
 
 /// Returns whether a location is a path. A mistyped URL must not become a local directory.
 fn is_path(location: &str) -> bool {
-    let prefixes = ["s3:", "gs:", "az:", "file:", "postgres:", "postgresql:", "host="];
+    let prefixes =
+        ["s3:", "gs:", "az:", "file:", "postgres:", "postgresql:", "host=", "dbname=", "user="];
     let is_url = prefixes.iter().any(|prefix| location.starts_with(prefix));
     let user = location.split_once("//").and_then(|(_, rest)| rest.split_once('@'));
     let has_password =
@@ -401,9 +402,13 @@ mod tests {
     fn mistyped_url_is_not_a_path() {
         assert!(is_path("backup-2026-12-27T09:00") && is_path("./s3:bucket"));
         assert!(is_path("/mnt//backup@daily"));
-        for location in
-            ["s3:bucket/backup", "postgres:/db/straum", "postgres//u:p@db", "host=db dbname=straum"]
-        {
+        for location in [
+            "s3:bucket/backup",
+            "postgres:/db/straum",
+            "postgres//u:p@db",
+            "host=db dbname=straum",
+            "dbname=straum",
+        ] {
             assert!(!is_path(location), "{location}");
         }
     }
