@@ -44,6 +44,7 @@ function openCreateDialog() {
     submit: async values => {
       const { user, password } = values
       if (user === '*') throw new Error('In ACLs, * stands for all users. Choose another name.')
+      if (user === 'ANONYMOUS') throw new Error('In ACLs, ANONYMOUS stands for unauthenticated clients. Choose another name.')
       await callApi(created === user ? 'set-password' : 'create-user', { user, password })
       created = user
       const bindings = accessBindings(`User:${user}`, values)
