@@ -104,6 +104,8 @@ struct SessionState {
     /// it: if other requests did, they could take the same partitions' turns every time.
     rotation: usize,
     is_closed: bool,
+    /// Whether it is about to be closed because it cannot grow, which counts as an eviction.
+    lacks_memory: bool,
     memory: Option<(SessionMemory, OwnedSemaphorePermit)>,
 }
 
@@ -209,6 +211,7 @@ impl ShareSessions {
         state.advance(request)?;
         let bytes = SESSION_BYTES + request.group.len() + state.partitions.len() * PARTITION_BYTES;
         let has_memory = request.epoch == FINAL_EPOCH || self.reserve(call, &mut state, bytes);
+        state.lacks_memory |= !has_memory;
         drop(state);
         if !has_memory {
             self.close_in_background(&session);
@@ -277,9 +280,10 @@ impl ShareSessions {
         self.metrics.set_share_sessions(sessions.len());
         drop(sessions);
         let closed = SessionState { is_closed: true, ..SessionState::default() };
-        let SessionState { partitions, memory, .. } =
+        let SessionState { partitions, memory, lacks_memory, .. } =
             mem::replace(&mut *lock(&session.state), closed);
-        let is_evicted = memory.as_ref().is_some_and(|(memory, _)| memory.account().is_evicted());
+        let is_evicted = lacks_memory
+            || memory.as_ref().is_some_and(|(memory, _)| memory.account().is_evicted());
         let held = partitions.into_iter().filter(|(_, partition)| partition.may_hold_locks);
         let held: Vec<_> = held.map(|(id, _)| id).collect();
         let writes = held.chunks(MAX_RELEASES_PER_WRITE).map(|partitions| {

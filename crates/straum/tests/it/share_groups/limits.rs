@@ -348,10 +348,13 @@ async fn large_idle_sessions_leave_memory_for_requests_and_for_small_sessions() 
 }
 
 #[tokio::test]
-async fn session_that_cannot_grow_keeps_its_memory_until_its_locks_are_released() {
+async fn session_that_cannot_grow_keeps_its_memory_until_it_is_closed_and_exhausts_no_record() {
     let mut queue = Queue::create(&[small_server()], 1).await;
+    queue.set("share.delivery.count.limit", "2").await;
     let mut a = queue.consumer(0, "a").await;
     assert_eq!(a.poll().await, [(0, 0, 1)]);
+    assert_eq!(a.acknowledge(&[(0, 0, RELEASE)]).await, 0);
+    assert_eq!(a.poll().await, [(0, 0, 2)]);
     let (server, mut request) = (Arc::clone(&a.server), a.fetch_request(&[]).with_max_wait_ms(0));
     let partitions = |count| {
         (0..count).map(|index| FetchPartition::default().with_partition_index(index)).collect()
@@ -361,7 +364,7 @@ async fn session_that_cannot_grow_keeps_its_memory_until_its_locks_are_released(
     let _idle = open_large_sessions(&mut queue).await;
     request.topics[0].partitions = partitions(6_000);
     request.share_session_epoch += 1;
-    let _blocker = crate::write_path::block_broker_thread(&server.broker);
+    let blocker = crate::write_path::block_broker_thread(&server.broker);
     let used_bytes = || server.limits.memory.usage().used_bytes;
     let before = used_bytes();
 
@@ -369,6 +372,8 @@ async fn session_that_cannot_grow_keeps_its_memory_until_its_locks_are_released(
 
     sleep(Duration::from_millis(50)).await; // A slower release of the request only weakens the test.
     assert!(used_bytes() + 200_000 > before, "{} of {before} bytes", used_bytes());
+    drop(blocker);
+    assert_eq!(queue.consumer(0, "b").await.poll().await, [(0, 0, 3)]);
 }
 
 #[tokio::test]
