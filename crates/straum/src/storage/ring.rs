@@ -271,9 +271,14 @@ impl Ring {
         let positions =
             sampled.iter().map(|other| position + (other + RING_ENTRIES - slot) % RING_ENTRIES);
         let slots = try_join_all(positions.clone().map(|it| self.read_slot(it))).await?;
+        // After the first lap, a slot is missing only if it was deleted. A corrupt object of an
+        // unknown lap is then probably part of the same damage.
+        let is_deleted = position >= RING_ENTRIES
+            && slots.iter().any(|slot| matches!(slot, Slot::Corrupt { .. }))
+            && matches!(self.read_slot(position).await?, Slot::Missing);
         let later = positions.zip(slots).filter_map(|(candidate, slot)| match slot {
             Slot::Holds(stored, _) if stored > position => Some(stored),
-            Slot::Corrupt { is_current: true } => Some(candidate),
+            Slot::Corrupt { is_current } if is_current || is_deleted => Some(candidate),
             _ => None,
         });
         Ok(later.min())
@@ -416,6 +421,15 @@ mod tests {
             ring.write_slot(corrupt, vec![0; 100].into(), PutMode::Create).await.unwrap();
             assert_eq!(ring.find_entry_after(gap).await.unwrap(), found);
         }
+    }
+
+    #[tokio::test]
+    async fn empty_object_of_an_unknown_lap_counts_as_an_entry_only_after_a_deleted_one() {
+        let (ring, gap) = (empty_ring(), RING_ENTRIES + 5);
+        ring.store.inner.put(&ring.slot_key(7), PutPayload::new()).await.unwrap();
+        assert_eq!(ring.find_entry_after(gap).await.unwrap(), Some(gap + 2));
+        ring.write_slot(5, vec![0; 100].into(), PutMode::Create).await.unwrap();
+        assert_eq!(ring.find_entry_after(gap).await.unwrap(), None);
     }
 
     #[tokio::test]
