@@ -27,6 +27,8 @@ const WINDOW_ENTRIES: u64 = 32;
 const MAX_RESUMPTIONS: u32 = 3;
 /// How far before an entry that was found beyond a gap the gap is read entry by entry.
 const MAX_LOOKBACK_ENTRIES: u64 = 4_096;
+/// One lap of a bucket's ring. After that, a read would meet the same corrupt objects again.
+const MAX_CORRUPT_ENTRIES: u64 = 1 << 16;
 /// The unit in which a file with unreadable sectors is read.
 const PAGE_BYTES: usize = 4_096;
 
@@ -196,6 +198,8 @@ fn read_bucket(
     // `gap_end` is the position of an entry beyond the gap that is being read.
     let (mut next, mut gap_end, mut is_in_gap) = (positions.start, 0, false);
     let mut resumptions = 0..MAX_RESUMPTIONS;
+    // The first corrupt position since the last intact entry.
+    let mut corrupt_since = None;
     while next < positions.end {
         let window = next..positions.end.min(next + WINDOW_ENTRIES);
         next = window.end;
@@ -208,6 +212,7 @@ fn read_bucket(
                 StoredEntry::Found(bytes) => match decode_entry(bytes, position) {
                     Ok((id, entry)) if id == journal_id => {
                         visit(JournalItem::Entry(position, entry, &key))?;
+                        corrupt_since = None;
                         continue;
                     }
                     Ok(_) => "belongs to another cluster",
@@ -238,6 +243,10 @@ fn read_bucket(
                     continue;
                 }
             };
+            if position >= gap_end.max(*corrupt_since.get_or_insert(position) + MAX_CORRUPT_ENTRIES)
+            {
+                return Ok(());
+            }
             visit(JournalItem::Damage(Damage::new(key, problem)))?;
             visit(JournalItem::Unusable(position))?;
             visit(JournalItem::Reached(position + 1))?;

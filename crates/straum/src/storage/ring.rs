@@ -271,14 +271,16 @@ impl Ring {
         let positions =
             sampled.iter().map(|other| position + (other + RING_ENTRIES - slot) % RING_ENTRIES);
         let slots = try_join_all(positions.clone().map(|it| self.read_slot(it))).await?;
-        // After the first lap, a slot is missing only if it was deleted. A corrupt object of an
-        // unknown lap is then probably part of the same damage.
-        let is_deleted = position >= RING_ENTRIES
-            && slots.iter().any(|slot| matches!(slot, Slot::Corrupt { .. }))
+        // A corrupt object of an unknown lap is probably a later entry if it closely follows a missing
+        // one. A distant one is not: it would be found again in every lap.
+        let is_missing = slots.iter().any(|slot| matches!(slot, Slot::Corrupt { .. }))
             && matches!(self.read_slot(position).await?, Slot::Missing);
         let later = positions.zip(slots).filter_map(|(candidate, slot)| match slot {
             Slot::Holds(stored, _) if stored > position => Some(stored),
-            Slot::Corrupt { is_current } if is_current || is_deleted => Some(candidate),
+            Slot::Corrupt { is_current } => {
+                let is_near = candidate - position <= SEARCHED_SLOTS as u64;
+                (is_current || is_missing && is_near).then_some(candidate)
+            }
             _ => None,
         });
         Ok(later.min())
@@ -424,10 +426,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn empty_object_of_an_unknown_lap_counts_as_an_entry_only_after_a_deleted_one() {
+    async fn empty_object_of_an_unknown_lap_counts_as_an_entry_only_right_after_a_missing_one() {
         let (ring, gap) = (empty_ring(), RING_ENTRIES + 5);
         ring.store.inner.put(&ring.slot_key(7), PutPayload::new()).await.unwrap();
         assert_eq!(ring.find_entry_after(gap).await.unwrap(), Some(gap + 2));
+        assert_eq!(ring.find_entry_after(RING_ENTRIES - 1).await.unwrap(), Some(gap + 2));
+        assert_eq!(ring.find_entry_after(gap + 3).await.unwrap(), None);
         ring.write_slot(5, vec![0; 100].into(), PutMode::Create).await.unwrap();
         assert_eq!(ring.find_entry_after(gap).await.unwrap(), None);
     }
