@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kafka_protocol::error::ResponseError::InvalidUpdateVersion;
+use kafka_protocol::messages::MetadataRequest;
 use straum::broker::{Broker, BrokerOptions};
 use straum::metadata::cluster_version::{ClusterVersion, SupportedVersions};
 
@@ -33,6 +34,11 @@ fn restart(simulation: &mut Simulation, load: &mut Load, port: u16, max: u16) {
     load.run(simulation, &PORTS, 3);
     start(simulation, port, max);
     simulation.advance_until(Simulation::agrees_on_coordinators);
+    // It may agree before it has registered, and until then it does not hold the version back.
+    simulation.advance_until(|simulation| {
+        let metadata = |port| simulation.call(port, MetadataRequest::default(), 12).unwrap();
+        PORTS.map(metadata).iter().all(|it| it.brokers.len() == PORTS.len())
+    });
 }
 
 /// Returns the error message, if any.
