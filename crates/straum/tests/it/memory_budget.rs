@@ -276,6 +276,23 @@ async fn list_config_cannot_grow_beyond_a_string_of_the_protocol() {
 }
 
 #[tokio::test]
+async fn queued_produce_response_keeps_no_old_version_of_its_topic() {
+    let server = small_server();
+    let mut admin = Client::new(&server);
+    admin.create_topic("idle", 1, &[]).await;
+    admin.create_topic("t", 1, &[]).await;
+    let logs = Arc::downgrade(&server.broker.image().topic("t").unwrap().logs);
+    let long_poll =
+        |topic| fetch_request(topic, &[0], 0).with_max_wait_ms(60_000).with_min_bytes(1);
+    let produce = encode_frame(&produce_request("t", vec![(0, batch_of(1))]), 9, 2);
+    let requests = [encode_frame(&long_poll("idle"), 11, 1), produce].concat();
+    send_and_stall(&server, "User:producer", requests.into());
+    admin.call(&long_poll("t"), 11).await;
+    admin.call(&create_partitions("t", 2), 3).await;
+    wait_until(|| logs.strong_count() == 0).await;
+}
+
+#[tokio::test]
 async fn produce_that_waits_for_the_broker_thread_does_not_share_the_log_names() {
     let server = small_server();
     let mut client = Client::new(&server);
