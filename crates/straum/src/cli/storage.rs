@@ -314,13 +314,15 @@ enum Access {
 
 /// Returns whether a location is a path. A mistyped URL must not become a local directory.
 fn is_path(location: &str) -> bool {
-    let prefixes =
-        ["s3:", "gs:", "az:", "file:", "postgres:", "postgresql:", "host=", "dbname=", "user="];
-    let is_url = prefixes.iter().any(|prefix| location.starts_with(prefix));
+    let schemes = ["s3:", "gs:", "az:", "file:", "postgres:", "postgresql:"];
+    let is_url = schemes.iter().any(|scheme| location.starts_with(scheme));
+    let is_keyword =
+        |word: &str| ["host=", "dbname=", "user="].iter().any(|it| word.starts_with(it));
+    let is_connection_string = location.split_whitespace().any(is_keyword);
     let user = location.split_once("//").and_then(|(_, rest)| rest.split_once('@'));
     let has_password =
         location.contains("password=") || user.is_some_and(|(it, _)| it.contains(':'));
-    !is_url && !has_password && !location.contains("://")
+    !is_url && !is_connection_string && !has_password && !location.contains("://")
 }
 
 /// Opens a location, and returns it with a name that has no password.
@@ -407,6 +409,7 @@ mod tests {
             "postgres:/db/straum",
             "postgres//u:p@db",
             "host=db dbname=straum",
+            "port=5432 host=db",
             "dbname=straum",
         ] {
             assert!(!is_path(location), "{location}");
