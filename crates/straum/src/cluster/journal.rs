@@ -800,14 +800,12 @@ fn admit_entry(
     is_next: bool,
     queued: &PinnedMemory,
 ) -> (EntryLookup, PinGuard) {
-    let (lookup, bytes) = match &lookup {
-        EntryLookup::Found(_) if !is_next && queued.bytes() > MAX_QUEUED_ENTRY_BYTES => {
-            (EntryLookup::Unknown, 0)
-        }
-        EntryLookup::Found(entry) => (lookup.clone(), entry.len()),
-        _ => (lookup, 0),
-    };
-    (lookup, queued.track(bytes))
+    let EntryLookup::Found(entry) = &lookup else { return (lookup, queued.track(0)) };
+    if !is_next && queued.bytes() > MAX_QUEUED_ENTRY_BYTES {
+        return (EntryLookup::Unknown, queued.track(0));
+    }
+    let guard = queued.track(entry.len());
+    (lookup, guard)
 }
 
 #[cfg(test)]
