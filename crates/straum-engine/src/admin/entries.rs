@@ -27,8 +27,6 @@ const WINDOW_ENTRIES: u64 = 32;
 const MAX_RESUMPTIONS: u32 = 3;
 /// How far before an entry that was found beyond a gap the gap is read entry by entry.
 const MAX_LOOKBACK_ENTRIES: u64 = 4_096;
-/// One lap of a bucket's ring. After that, a read would meet the same corrupt objects again.
-const MAX_CORRUPT_ENTRIES: u64 = 1 << 16;
 /// The unit in which a file with unreadable sectors is read.
 const PAGE_BYTES: usize = 4_096;
 
@@ -243,7 +241,10 @@ fn read_bucket(
                     continue;
                 }
             };
-            if position >= gap_end.max(*corrupt_since.get_or_insert(position) + MAX_CORRUPT_ENTRIES)
+            // After a lap of a ring, the same corrupt objects would be read again.
+            let corrupt_entries = position - *corrupt_since.get_or_insert(position);
+            if position >= gap_end
+                && bucket.ring_entries().is_some_and(|lap| corrupt_entries >= lap)
             {
                 return Ok(());
             }

@@ -37,6 +37,9 @@ pub trait Bucket: BlockingObjectStore {
     /// Lists the sorted segments, with their sizes in bytes.
     fn list_segments(&self) -> io::Result<Vec<(ObjectLocation, u64)>>;
 
+    /// Returns after how many positions an entry overwrites an earlier one, or `None` if none does.
+    fn ring_entries(&self) -> Option<u64>;
+
     /// Reads the entries at these positions.
     fn get_entries(&self, positions: Range<Position>) -> io::Result<Vec<StoredEntry>>;
 

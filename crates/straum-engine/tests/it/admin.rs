@@ -807,6 +807,14 @@ fn interrupted_copy_is_refused_and_can_be_resumed_or_rolled_back() {
 }
 
 #[test]
+fn ring_of_corrupt_entries_is_read_for_one_lap() {
+    let (location, ..) = populate(true, 5, 10);
+    let Location::Bucket(bucket) = &location else { unreachable!() };
+    bucket.corrupt_ring_entries.set(1_000).unwrap();
+    assert_eq!(verify(&location).damage.len(), 1_000 + 1, "a lap, and the last sorted entry");
+}
+
+#[test]
 fn copy_does_not_end_at_an_entry_that_was_absent_once() {
     let (source, mut journal, _) = populate(true, 5, 0);
     (0..3).for_each(|_| _ = journal.append(&topic_log(1, 0), b"p0"));

@@ -13,6 +13,7 @@ use straum_engine::shared::{BlockingObjectStore, JournalEnd, ObjectLocation};
 use straum_engine::{Position, ReadError};
 
 use super::cluster_storage::ClusterStorage;
+use super::ring::RING_ENTRIES;
 
 /// The maximum number of concurrent reads of data objects.
 const MAX_CONCURRENT_READS: usize = 32;
@@ -115,6 +116,10 @@ impl Bucket for AdminBucket {
 
     fn list_segments(&self) -> io::Result<Vec<(ObjectLocation, u64)>> {
         self.block_on(self.0.list_segments())
+    }
+
+    fn ring_entries(&self) -> Option<u64> {
+        (!self.0.profile.has_database()).then_some(RING_ENTRIES)
     }
 
     fn get_entries(&self, positions: Range<Position>) -> io::Result<Vec<StoredEntry>> {

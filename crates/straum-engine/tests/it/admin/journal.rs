@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::{fs, io};
 
 use straum_engine::admin::{Bucket, LogName, RecordFormat, Storage, StoredEntry, TransactionRole};
@@ -63,6 +63,8 @@ pub(super) struct MemoryBucket {
     pub(super) hidden_entry: Mutex<Option<u64>>,
     /// The number of newest segments that the next listing omits.
     pub(super) hidden_segments: Mutex<usize>,
+    /// If set, the bucket acts as a ring of this many slots, in which every entry is corrupt.
+    pub(super) corrupt_ring_entries: OnceLock<u64>,
 }
 
 impl MemoryBucket {
@@ -144,7 +146,15 @@ impl Bucket for MemoryBucket {
         Ok(listed)
     }
 
+    fn ring_entries(&self) -> Option<u64> {
+        self.corrupt_ring_entries.get().copied()
+    }
+
     fn get_entries(&self, positions: Range<u64>) -> io::Result<Vec<StoredEntry>> {
+        if let Some(lap) = self.ring_entries() {
+            assert!(positions.start < 2 * lap, "the ring is read in circles");
+            return Ok(positions.map(|_| StoredEntry::Corrupt).collect());
+        }
         let get = |position| match self.get(ObjectLocation::Entry(position)) {
             _ if self.hidden_entry.lock().unwrap().take_if(|it| *it == position).is_some() => {
                 StoredEntry::Absent
@@ -207,6 +217,7 @@ impl Location {
                 reads_before_fault: (-1).into(),
                 hidden_entry: Mutex::default(),
                 hidden_segments: Mutex::default(),
+                corrupt_ring_entries: OnceLock::new(),
             }));
         }
         // Thousands of fsyncs are much faster in memory.
