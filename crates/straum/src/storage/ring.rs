@@ -65,9 +65,9 @@ enum Slot {
     Missing,
     /// The entry at this position. The bytes are unverified if another position was asked for.
     Holds(Position, Bytes),
-    /// No intact entry. `is_current` is whether it was once the entry that was asked for.
+    /// No intact entry. `is_same_lap` is whether the object is known to be of the lap that was asked for.
     Corrupt {
-        is_current: bool,
+        is_same_lap: bool,
     },
 }
 
@@ -76,7 +76,7 @@ impl Slot {
     fn decode(position: Position, mut object: Bytes) -> Self {
         let prefix = object.first_chunk().copied().map(u64::from_le_bytes);
         let corrupt =
-            Self::Corrupt { is_current: position < RING_ENTRIES || prefix == Some(position) };
+            Self::Corrupt { is_same_lap: position < RING_ENTRIES || prefix == Some(position) };
         let Some(prefix) = prefix else { return corrupt };
         let entry = object.split_off(8);
         let previous_lap = position.checked_sub(RING_ENTRIES);
@@ -271,15 +271,16 @@ impl Ring {
         let positions =
             sampled.iter().map(|other| position + (other + RING_ENTRIES - slot) % RING_ENTRIES);
         let slots = try_join_all(positions.clone().map(|it| self.read_slot(it))).await?;
-        // A corrupt object of an unknown lap is probably a later entry if it closely follows a missing
-        // one. A distant one is not: it would be found again in every lap.
+        // A corrupt object of an unknown lap is probably a later entry if it ends a short run of
+        // missing slots. After a long one it would be found again in every lap.
         let is_missing = slots.iter().any(|slot| matches!(slot, Slot::Corrupt { .. }))
             && matches!(self.read_slot(position).await?, Slot::Missing);
+        let nearest = positions.clone().min();
+        let after_gap = nearest.filter(|it| is_missing && it - position <= SEARCHED_SLOTS as u64);
         let later = positions.zip(slots).filter_map(|(candidate, slot)| match slot {
             Slot::Holds(stored, _) if stored > position => Some(stored),
-            Slot::Corrupt { is_current } => {
-                let is_near = candidate - position <= SEARCHED_SLOTS as u64;
-                (is_current || is_missing && is_near).then_some(candidate)
+            Slot::Corrupt { is_same_lap } if is_same_lap || after_gap == Some(candidate) => {
+                Some(candidate)
             }
             _ => None,
         });
@@ -434,6 +435,7 @@ mod tests {
         assert_eq!(ring.find_entry_after(gap + 3).await.unwrap(), None);
         ring.write_slot(5, vec![0; 100].into(), PutMode::Create).await.unwrap();
         assert_eq!(ring.find_entry_after(gap).await.unwrap(), None);
+        assert_eq!(ring.find_entry_after(RING_ENTRIES - 1).await.unwrap(), None);
     }
 
     #[tokio::test]
