@@ -395,8 +395,8 @@ impl<'a> Exchange<'a> {
         }
         let wants_records = |limits: FetchLimits| limits.max_records > 0 && limits.max_bytes > 0;
         if self.request.limits.is_some_and(wants_records) && self.request.epoch != FINAL_EPOCH {
-            self.partitions = self.session.next_partitions();
-            self.partitions.truncate(count); // Another connection may have added some since.
+            // Another connection may have added partitions since.
+            self.partitions = self.session.next_partitions(count);
         }
         let named = self.partitions.iter().chain(self.request.partitions.keys());
         let image =

@@ -336,6 +336,15 @@ impl SessionState {
         }
         Ok(())
     }
+
+    fn next_partitions(&self, limit: usize) -> Vec<PartitionId> {
+        let fetched = self.partitions.iter().filter(|(_, partition)| partition.is_fetched);
+        let mut partitions = Vec::with_capacity(limit);
+        partitions.extend(fetched.map(|(id, _)| *id).take(limit));
+        let first = self.rotation % partitions.len().max(1);
+        partitions.rotate_left(first);
+        partitions
+    }
 }
 
 impl SessionPartition {
@@ -351,14 +360,9 @@ impl ShareSession {
         lock(&self.state).partitions.len()
     }
 
-    /// Returns the partitions for the next fetch. Each takes its turn at being the first.
-    pub(super) fn next_partitions(&self) -> Vec<PartitionId> {
-        let state = lock(&self.state);
-        let fetched = state.partitions.iter().filter(|(_, partition)| partition.is_fetched);
-        let mut partitions: Vec<_> = fetched.map(|(id, _)| *id).collect();
-        let first = state.rotation % partitions.len().max(1);
-        partitions.rotate_left(first);
-        partitions
+    /// Returns up to `limit` partitions for the next fetch. Each takes its turn at being the first.
+    pub(super) fn next_partitions(&self, limit: usize) -> Vec<PartitionId> {
+        lock(&self.state).next_partitions(limit)
     }
 
     /// Lets the next partition go first from now on.
@@ -391,5 +395,20 @@ impl ShareSession {
             batch.push(&Command::Share(ShareCommand { group, log, action }));
         }
         batch
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fetch_allocates_only_for_the_partitions_that_it_has_reserved() {
+        let fetched = SessionPartition { is_fetched: true, may_hold_locks: false };
+        let partitions = (0..1_000).map(|index| ((Uuid::nil(), index), fetched)).collect();
+        let state = SessionState { partitions, rotation: 1, ..SessionState::default() };
+        let next = state.next_partitions(3);
+        assert_eq!(next, [1, 2, 0].map(|index| (Uuid::nil(), index)));
+        assert_eq!(next.capacity(), 3);
     }
 }
