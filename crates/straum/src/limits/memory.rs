@@ -361,7 +361,7 @@ impl MemoryBudget {
         let (bytes, max_bytes) = ((ledger.heap_bytes)(), ledger.max_heap_bytes);
         ledger.low_heap_bytes = bytes.min(ledger.low_heap_bytes);
         // If something else has filled the heap, only further growth is a reason to try again.
-        let has_grown = bytes - ledger.low_heap_bytes > max_bytes / 4;
+        let has_grown = bytes - ledger.low_heap_bytes > max_bytes / 16;
         if has_grown && bytes.saturating_sub(max_bytes) > max_bytes / 8 {
             ledger.low_heap_bytes = bytes;
             let busy = ledger.connections.iter().filter(|(_, it)| it.bytes > 0);
@@ -1277,7 +1277,7 @@ mod tests {
         let budget = budget_with_heap_limit();
         let request = |client| connect(&budget, client).reserve(1).now_or_never().unwrap().unwrap();
         for (heap_mb, evicted) in
-            [(20, 0), (110, 0), (120, 137), (130, 0), (150, 137), (20, 0), (120, 137)]
+            [(20, 0), (110, 0), (120, 137), (125, 0), (130, 137), (20, 0), (120, 137)]
         {
             let heavy: Vec<_> = (0..200).map(|_| request("heavy")).collect();
             let others = [request("light"), connect(&budget, "heavy").empty_reservation()];
