@@ -56,6 +56,10 @@ ALTER TABLE straum.object_parts ALTER bytes SET STORAGE EXTERNAL;
 -- is canceled (rule 3). A SET clause would end before the commit.
 CREATE FUNCTION straum.barrier() RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
+    -- A primary that was fenced for a switchover would still serve its open connections (rule 7).
+    IF current_setting('transaction_read_only')::boolean THEN
+        RAISE read_only_sql_transaction USING MESSAGE = 'the server has become read-only';
+    END IF;
     PERFORM set_config('synchronous_commit', 'on', true),
         set_config('client_min_messages', 'warning', true),
         pg_logical_emit_message(true, 'straum', '');

@@ -35,6 +35,7 @@ scenarios! {
     deposed_primary_is_not_believed: depose_primary(ALL_RULES);
     deposed_primary_that_cancels_commits_is_left: cancel_on_deposed_primary();
     deposed_primary_that_closes_connections_is_left: disconnect_on_deposed_primary();
+    primary_that_is_fenced_read_only_is_left: switch_over(ALL_RULES);
     lagging_standby_halts_the_cluster_until_a_repair: promote_lagging_standby(ALL_RULES);
     old_primary_with_a_second_standby_halts_the_cluster: split_brain();
     fork_under_an_append_halts_the_broker: fork_under_append(ALL_RULES);
@@ -85,6 +86,9 @@ scenarios! {
     rule_7_needs_to_check_for_read_only:
         start_on_standby(&[("current_setting('transaction_read_only')", "false")])
         => "the broker to find the primary";
+    rule_7_needs_a_barrier_that_checks_for_read_only:
+        switch_over(&[("IF current_setting('transaction_read_only')", "IF false")])
+        => "the broker has exited";
 }
 
 const LOST: &str = "a record that a client has seen is lost";
@@ -251,6 +255,23 @@ async fn disconnect_on_deposed_primary() {
     standby.promote().await;
     broker.produce("after").await;
     assert!(standby.has_entry("after").await);
+}
+
+/// A planned switchover without synchronous replication, in which no statement times out.
+async fn switch_over(edits: Edits) {
+    let primary = Server::primary().await;
+    let standby = primary.standby().await;
+    let proxy = Proxy::start(&primary, edits).await;
+    let broker = Broker::start(&[&url(&[proxy.port, standby.port])]).await;
+    broker.produce("before").await;
+    primary.set("default_transaction_read_only", "on").await;
+    let end = primary.sql("SELECT pg_current_wal_lsn()").await;
+    standby.wait_until(&format!("pg_last_wal_replay_lsn() >= '{end}'")).await;
+    standby.promote().await;
+    broker.produce("after").await;
+    assert_eq!(broker.consume_through("after").await, ["before", "after"]);
+    broker.commit_offset(1).await;
+    assert_eq!(broker.committed_offset().await, 1);
 }
 
 async fn promote_lagging_standby(edits: Edits) {
