@@ -58,6 +58,9 @@ use crate::metadata::acl_binding::Operation;
 use crate::metadata::acls::Resource;
 use crate::schema_registry::SchemaRegistry;
 
+const NO_SASL_MESSAGE: &str = "You can sign in only from the broker's host, because no --listen \
+address would accept a password from this connection.";
+
 /// The response body for a remote client that no listener admits.
 const LOCAL_ONLY_MESSAGE: &str = "\
 This console only accepts connections from the broker's host, because no --listen address would \
@@ -167,7 +170,8 @@ async fn handle_api_call(
     let admitted = console.admit(connection, &headers)?;
     csrf::check_origin_and_token(&headers, connection, &console.csrf_token)?;
     let cookie_name = cookie_name(&headers);
-    let cookie = csrf::cookie_value(&headers, &cookie_name).unwrap_or_default();
+    let cookie = csrf::cookie_value(&headers, &cookie_name).filter(|_| admitted.may_sign_in);
+    let cookie = cookie.unwrap_or_default();
     let is_known = !admitted.must_sign_in
         || console.sessions.find(cookie, &console.server.broker.image()).is_some();
     let max_bytes =
@@ -179,6 +183,7 @@ async fn handle_api_call(
         ([(header::SET_COOKIE, cookie)], console.bodies.respond(&Value::Null)).into_response()
     };
     Ok(match &*endpoint {
+        "login" if !admitted.may_sign_in => return Err(ConsoleError::forbidden(NO_SASL_MESSAGE)),
         "login" => {
             let signed_in =
                 console.sessions.sign_in(&console.server, admitted.client, parse(&body)?);

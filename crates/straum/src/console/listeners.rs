@@ -27,6 +27,8 @@ pub struct ListenerInfo {
 pub(super) struct AdmittedClient {
     pub(super) client: Client,
     pub(super) must_sign_in: bool,
+    /// Whether it is local, or a listener would accept a password from it.
+    pub(super) may_sign_in: bool,
 }
 
 impl ListenerInfo {
@@ -40,7 +42,7 @@ impl ListenerInfo {
     fn admits_remote_client(&self, local_ip: IpAddr, has_tls: bool) -> bool {
         let local_ip = local_ip.to_canonical();
         let covers = |ip: IpAddr| {
-            ip == local_ip || ip.is_unspecified() && (ip.is_ipv6() || local_ip.is_ipv4())
+            ip == local_ip || ip.is_unspecified() && ip.is_ipv4() == local_ip.is_ipv4()
         };
         self.accepts_remote_clients()
             && self.addresses.iter().any(|address| covers(address.ip().to_canonical()))
@@ -87,7 +89,9 @@ pub(super) fn admit_client(
     );
     let client =
         Client { is_confidential: is_local || has_tls, listener: CONSOLE_LISTENER, ..client };
-    Some(AdmittedClient { client, must_sign_in: anonymous.is_none() })
+    let may_sign_in =
+        is_local || listeners.iter().filter(usable).any(|info| info.listener.protocol.has_sasl());
+    Some(AdmittedClient { client, must_sign_in: anonymous.is_none(), may_sign_in })
 }
 
 #[cfg(test)]
@@ -124,7 +128,22 @@ mod tests {
     }
 
     #[test]
-    fn listener_on_all_ipv4_addresses_admits_no_ipv6_client() {
+    fn anonymous_listener_does_not_let_a_remote_client_sign_in() {
+        let may_sign_in = |address, client_auth, remote| {
+            let mut sasl = bound_listener(SaslSsl, address);
+            sasl.listener.client_auth = client_auth;
+            let listeners = [bound_listener(Plaintext, "0.0.0.0:2"), sasl];
+            admit_client(&listeners, connection_from(remote, true)).unwrap().may_sign_in
+        };
+        assert!(may_sign_in("0.0.0.0:1", ClientAuth::Requested, "192.0.2.2:5"));
+        assert!(!may_sign_in("0.0.0.0:1", ClientAuth::Required, "192.0.2.2:5"));
+        assert!(!may_sign_in("127.0.0.1:1", ClientAuth::Requested, "192.0.2.2:5"));
+        assert!(may_sign_in("0.0.0.0:1", ClientAuth::Required, "127.0.0.1:5"));
+    }
+
+    #[test]
+    fn listener_on_all_addresses_of_one_family_admits_no_client_of_the_other() {
+        assert_eq!(must_sign_in(&[bound_listener(Plaintext, "[::]:1")], "192.0.2.2:5"), None);
         let local = "[2001:db8::1]:8092".parse().unwrap();
         let connection = ConnectionInfo { local, ..connection_from("[2001:db8::2]:5", false) };
         assert!(admit_client(&[bound_listener(Plaintext, "0.0.0.0:1")], connection).is_none());
