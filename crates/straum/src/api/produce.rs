@@ -272,7 +272,12 @@ async fn admit_converted_batches(
     largest_bytes: usize,
 ) -> Result<Vec<TopicAppends>, CloseConnection> {
     let (memory, context) = (&call.scope.memory, call.context.clone());
-    let admit = move |decompressor: &_| admit_batches(&image, &context, &request, decompressor);
+    let admit = move |decompressor: &_| {
+        let topics = admit_batches(&image, &context, &request, decompressor);
+        // The connection may have closed meanwhile.
+        context.producer_history.charge(context.scope.memory.account());
+        topics
+    };
     let topics = run_decompression(memory, largest_bytes, admit).await?;
     let admitted =
         topics.iter().flat_map(|(_, partitions)| partitions).map(PartitionAppend::size_bytes);

@@ -2,7 +2,7 @@
 //! I/O on the socket.
 
 use std::fmt::Display;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use kafka_protocol::messages::ApiKey;
 use kafka_protocol::protocol::StrBytes;
@@ -20,6 +20,7 @@ use crate::broker::jobs::ConnectionId;
 use crate::cluster::handshake::{ChannelBinding, PeerSession};
 use crate::cluster::peer_connections::PEER_API_KEY;
 use crate::limits::connections::ConnectionLease;
+use crate::limits::memory::{Account, SessionMemory};
 use crate::limits::rate_meters::Mute;
 use crate::metadata::clients::Client;
 use crate::transactions::ConnectionTransactions;
@@ -36,12 +37,17 @@ pub struct ProducerHistory {
     pub(crate) shares: ShareConnection,
     /// Set when no more requests are read. The client may have retried the pending ones elsewhere.
     pub(crate) disconnected: SetOnce<()>,
+    /// Kept here, because a queued job can keep the history after its connection has closed.
+    memory: Mutex<Option<SessionMemory>>,
 }
 
 impl ProducerHistory {
-    /// Returns the memory that the history takes, in bytes.
-    pub fn memory_bytes(&self) -> usize {
-        self.transactions.memory_bytes() + self.batches.memory_bytes()
+    /// Charges the history's current size to its connection's account, and returns it in bytes.
+    pub(crate) fn charge(&self, account: &Arc<Account>) -> usize {
+        let mut memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
+        let bytes = self.transactions.memory_bytes() + self.batches.memory_bytes();
+        memory.get_or_insert_with(|| SessionMemory::new(account.empty_reservation())).resize(bytes);
+        bytes
     }
 }
 

@@ -30,7 +30,7 @@ use crate::api::server::ServerState;
 use crate::api::session::Session;
 use crate::broker::jobs::RequestScope;
 use crate::limits::memory::{
-    Account, Blocked, BlockedOn, CONNECTION_BYTES, Reservation, SessionMemory, TLS_CONNECTION_BYTES,
+    Account, Blocked, BlockedOn, CONNECTION_BYTES, Reservation, TLS_CONNECTION_BYTES,
 };
 
 /// The maximum request size, in bytes, as in Kafka (`socket.request.max.bytes`).
@@ -153,7 +153,7 @@ pub async fn serve(
             was_delayed: false,
             identity,
             account,
-            history: SessionMemory::new(account.empty_reservation()),
+            history_bytes: 0,
             produce_barrier: None,
         };
         // The last writes need the peers, which would also take a closed connection for a failure.
@@ -290,7 +290,7 @@ struct RequestReader<'a, R> {
     identity: &'a Identity,
     account: &'a Arc<Account>,
     /// The memory of the connection's producer history.
-    history: SessionMemory,
+    history_bytes: usize,
     /// The completion of the last request that the next `Produce` must not overtake.
     produce_barrier: Option<oneshot::Receiver<()>>,
 }
@@ -348,7 +348,7 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
         let Some(request) = dispatched else { return Ok(false) };
         let api_key = request.scope.api_key;
         if api_key != ApiKey::Fetch as i16 {
-            self.history.resize(session.producer_history.memory_bytes());
+            self.history_bytes = session.producer_history.charge(self.account);
         }
         let (completed, barrier) =
             api::affects_later_produce(api_key).then(oneshot::channel).unzip();
@@ -462,7 +462,7 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
 
     /// Lets the connection be evicted until the guard is dropped, if its history is large.
     fn allow_eviction_while_idle(&self) -> Option<Blocked<'a>> {
-        let is_large = self.history.bytes() > MAX_IDLE_HISTORY_BYTES;
+        let is_large = self.history_bytes > MAX_IDLE_HISTORY_BYTES;
         is_large.then(|| self.account.blocked(BlockedOn::Client))
     }
 

@@ -215,7 +215,7 @@ async fn serve_connection(
         Some(tls) => Box::pin(serve_tls_connection(server, stream, session, (listener, tls))).await,
     };
     let Some(muted_until) = history.mute.until() else { return result };
-    drop(history); // Its memory is no longer reserved, and its share sessions must end now.
+    drop(history); // Frees its memory, and ends its share sessions.
     // As in Kafka, a muted connection counts toward the limits even if its client has closed it.
     // Otherwise reconnecting would evade any quota.
     tokio::select! {

@@ -331,6 +331,25 @@ async fn connection_with_a_large_history_is_evicted_while_it_is_muted_or_waits_f
 }
 
 #[tokio::test]
+async fn history_that_outlives_its_connection_stays_charged() {
+    let server = small_server();
+    let used_bytes = || server.limits.memory.usage().used_bytes;
+    Client::new(&server).create_topic("t", 1, &[]).await;
+    let address = "127.0.0.1:9092".parse().unwrap();
+    let session = Session::new(anonymous_client(&ListenerConfig::default(), address, address));
+    let history = Arc::clone(&session.producer_history); // As a queued job does.
+    let idempotent = batch((7, 0, 0), &[(1, None, "")]);
+    let unknown = (1..5_000).map(|partition| (partition, idempotent.clone()));
+    let frame = encode_frame(&produce_request("t", unknown.collect()), 9, 1);
+
+    connection::serve(&server, (&frame[..], tokio::io::sink()), session).await.unwrap();
+
+    assert!(used_bytes() > 200_000);
+    drop(history);
+    wait_until(|| used_bytes() < 100_000).await;
+}
+
+#[tokio::test]
 async fn heavy_connection_that_waits_for_the_broker_is_evicted_last() {
     let server = small_server();
     let memory = &server.limits.memory;
