@@ -479,6 +479,12 @@ impl Database {
                 // A deposed primary accepts connections, but never confirms a commit.
                 self.preferred_host.store(session.host + 1, Ordering::Relaxed);
                 self.unconfirmed.fetch_add(1, Ordering::Relaxed);
+            } else if result
+                .as_ref()
+                .is_err_and(|it| it.has_code(&SqlState::READ_ONLY_SQL_TRANSACTION))
+            {
+                // Reads of objects have no barrier, and would stay on that server.
+                self.unconfirmed.fetch_add(1, Ordering::Relaxed);
             }
             if result
                 .as_ref()

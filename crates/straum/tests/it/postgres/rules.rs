@@ -36,6 +36,8 @@ scenarios! {
     deposed_primary_that_cancels_commits_is_left: cancel_on_deposed_primary();
     deposed_primary_that_closes_connections_is_left: disconnect_on_deposed_primary();
     primary_that_is_fenced_read_only_is_left: switch_over(ALL_RULES);
+    append_that_finds_a_read_only_server_moves_all_connections:
+        switch_over(&[("IF current_setting('transaction_read_only')", "IF false")]);
     lagging_standby_halts_the_cluster_until_a_repair: promote_lagging_standby(ALL_RULES);
     old_primary_with_a_second_standby_halts_the_cluster: split_brain();
     fork_under_an_append_halts_the_broker: fork_under_append(ALL_RULES);
@@ -86,9 +88,6 @@ scenarios! {
     rule_7_needs_to_check_for_read_only:
         start_on_standby(&[("current_setting('transaction_read_only')", "false")])
         => "the broker to find the primary";
-    rule_7_needs_a_barrier_that_checks_for_read_only:
-        switch_over(&[("IF current_setting('transaction_read_only')", "IF false")])
-        => "the broker has exited";
 }
 
 const LOST: &str = "a record that a client has seen is lost";
@@ -265,6 +264,9 @@ async fn switch_over(edits: Edits) {
     let broker = Broker::start(&[&url(&[proxy.port, standby.port])]).await;
     broker.produce("before").await;
     primary.set("default_transaction_read_only", "on").await;
+    // This is how a broker that only reads notices.
+    let barrier = try_sql(&primary.url(), "SELECT straum.barrier()").await;
+    assert_eq!(barrier.is_err(), edits.is_empty());
     let end = primary.sql("SELECT pg_current_wal_lsn()").await;
     standby.wait_until(&format!("pg_last_wal_replay_lsn() >= '{end}'")).await;
     standby.promote().await;
