@@ -272,12 +272,7 @@ async fn admit_converted_batches(
     largest_bytes: usize,
 ) -> Result<Vec<TopicAppends>, CloseConnection> {
     let (memory, context) = (&call.scope.memory, call.context.clone());
-    let admit = move |decompressor: &_| {
-        let topics = admit_batches(&image, &context, &request, decompressor);
-        // The connection may have closed meanwhile.
-        context.producer_history.charge(context.scope.memory.account());
-        topics
-    };
+    let admit = move |decompressor: &_| admit_batches(&image, &context, &request, decompressor);
     let topics = run_decompression(memory, largest_bytes, admit).await?;
     let admitted =
         topics.iter().flat_map(|(_, partitions)| partitions).map(PartitionAppend::size_bytes);
@@ -510,7 +505,10 @@ fn admit_batches(
         // A slice would keep the whole request in memory.
         ((TopicName(copy_str(name)), *topic_id), partitions)
     });
-    topics.collect()
+    let topics = topics.collect();
+    // The connection's reader does this too, but may have stopped while this ran on another thread.
+    context.producer_history.charge(context.scope.memory.account());
+    topics
 }
 
 /// Validates a batch, fixes its max timestamp, and recompresses it if `codec` differs from its own

@@ -331,20 +331,23 @@ async fn connection_with_a_large_history_is_evicted_while_it_is_muted_or_waits_f
 }
 
 #[tokio::test]
-async fn history_that_outlives_its_connection_stays_charged() {
+async fn history_is_charged_for_as_long_as_it_exists_even_without_a_reader() {
     let server = small_server();
     let used_bytes = || server.limits.memory.usage().used_bytes;
     Client::new(&server).create_topic("t", 1, &[]).await;
     let address = "127.0.0.1:9092".parse().unwrap();
-    let session = Session::new(anonymous_client(&ListenerConfig::default(), address, address));
+    let mut session = Session::new(anonymous_client(&ListenerConfig::default(), address, address));
     let history = Arc::clone(&session.producer_history); // As a queued job does.
+    let memory = server.limits.memory.open_account("producer".into(), 1).empty_reservation();
     let idempotent = batch((7, 0, 0), &[(1, None, "")]);
     let unknown = (1..5_000).map(|partition| (partition, idempotent.clone()));
-    let frame = encode_frame(&produce_request("t", unknown.collect()), 9, 1);
+    let frame = encode_frame(&produce_request("t", unknown.collect()), 9, 1).freeze().slice(4..);
 
-    connection::serve(&server, (&frame[..], tokio::io::sink()), session).await.unwrap();
+    drop(straum::api::dispatch(&frame, memory, &server, &mut session).await.unwrap());
+    drop(session);
+    server.broker.read(|_| ()).await.unwrap();
 
-    assert!(used_bytes() > 200_000);
+    wait_until(|| (200_000..400_000).contains(&used_bytes())).await;
     drop(history);
     wait_until(|| used_bytes() < 100_000).await;
 }
