@@ -627,6 +627,12 @@ pub(super) fn validate(matches: &ArgMatches) -> Result<(), clap::Error> {
     if settings.data_dir.to_string_lossy().contains("://") {
         return Err(usage_error("--data-dir takes a directory; pass a URL as --store"));
     }
+    if settings.store.is_some() && settings.config.as_ref().is_some_and(|path| !path.is_file()) {
+        return Err(usage_error(
+            "with --store, --config must be a regular file: a broker that falls behind restarts \
+             itself, and reads it again",
+        ));
+    }
     if settings.linger.is_some() && settings.uses_only_postgres() {
         return Err(usage_error("--linger has no effect without object storage"));
     }
@@ -819,6 +825,14 @@ mod tests {
         assert_rejected(&[], &[("STRAUM_SERVER_LISTEN", "here")], "here");
         assert_rejected(&["--config=none.toml"], &[], "none.toml");
         assert_eq!(parse(&["--help"], &unknown).unwrap_err().kind(), ErrorKind::DisplayHelp);
+    }
+
+    #[test]
+    fn cluster_needs_a_config_file_that_can_be_read_again() {
+        let store = "--store=file:///d";
+        assert_rejected(&[store, "--config=/dev/null"], &[], "regular file");
+        assert_rejected(&[store], &[("STRAUM_SERVER_CONFIG", "/dev/null")], "regular file");
+        parse(&["--config=/dev/null"], &[]).unwrap();
     }
 
     #[test]
