@@ -340,8 +340,9 @@ impl MemoryBudget {
         (ledger.heap_bytes, ledger.max_heap_bytes) = (heap_bytes, max_bytes);
     }
 
-    /// Evicts all but the lightest busy connections if the heap is an eighth over its limit.
-    /// Admission cannot prevent that if many requests allocate far more than they have reserved.
+    /// Evicts all but the lightest busy connections if the heap is an eighth over its limit, and
+    /// those too at a fifth. Admission cannot prevent that if many requests allocate far more than
+    /// they have reserved.
     ///
     /// Evicts all of them if the [`PinnedMemory`] exceeds the budget's size. Any request may hold
     /// replaced metadata while it waits for the broker's thread or for storage, however light it is.
@@ -367,7 +368,9 @@ impl MemoryBudget {
             let busy = ledger.connections.iter().filter(|(_, it)| it.bytes > 0);
             let mut ids: Vec<_> = busy.map(|(id, _)| id).collect();
             ids.sort_by_key(|id| ledger.weights(*id));
-            let spared = SPARED_CONNECTIONS.min(ids.len().div_ceil(2));
+            // A reservation can be wrong, so the lightest connections may be the cause.
+            let may_spare = bytes - max_bytes <= max_bytes / 5;
+            let spared = if may_spare { SPARED_CONNECTIONS.min(ids.len().div_ceil(2)) } else { 0 };
             ids.into_iter().skip(spared).for_each(|id| ledger.evict(id));
         }
     }
@@ -1277,13 +1280,14 @@ mod tests {
         let budget = budget_with_heap_limit();
         let request = |client| connect(&budget, client).reserve(1).now_or_never().unwrap().unwrap();
         for (heap_mb, evicted) in
-            [(20, 0), (110, 0), (120, 137), (125, 0), (130, 137), (20, 0), (120, 137)]
+            [(20, 0), (110, 0), (113, 137), (118, 0), (120, 137), (127, 200), (20, 0), (120, 137)]
         {
             let heavy: Vec<_> = (0..200).map(|_| request("heavy")).collect();
             let others = [request("light"), connect(&budget, "heavy").empty_reservation()];
             HEAP_BYTES.set(heap_mb * MB);
             budget.shed_load();
-            assert_eq!((count_evicted(&heavy), count_evicted(&others)), (evicted, 0), "{heap_mb}");
+            let expected = (evicted, usize::from(evicted == heavy.len()));
+            assert_eq!((count_evicted(&heavy), count_evicted(&others)), expected, "{heap_mb}");
         }
     }
 
