@@ -191,7 +191,7 @@ impl fmt::Display for AdminError {
                  source), or a broker has written to it",
             ),
             Self::DivergedSource => {
-                f.write_str("the source was rolled back or replaced since the last copy")
+                f.write_str("the source was repaired, rolled back or replaced since the last copy")
             }
             Self::InUse => f.write_str("a broker, a copy or a repair is writing to the storage"),
             Self::Unstable => {

@@ -6,6 +6,7 @@
 //! rewritten its segments meanwhile, and resuming an interrupted run is an ordinary run.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
@@ -204,7 +205,7 @@ impl<'a> CopyRun<'a> {
             return Err(AdminError::CorruptDestination(damage));
         }
         if previous.as_ref().is_some_and(|previous| previous.source_end > view.end.position)
-            || has_diverged(&view, &copy, format)?
+            || has_diverged(&view, &copy)?
         {
             return Err(AdminError::DivergedSource);
         }
@@ -232,6 +233,8 @@ impl<'a> CopyRun<'a> {
                 );
             }
         }
+        let copied_ends: BTreeMap<_, _> =
+            output.logs.iter().map(|(slot, copied)| (*slot, copied.next_offset)).collect();
         let append_segment =
             |output: &mut Output<'_>, origin: &mut Origin, chunks: &mut Chunks<'_>| {
                 let first = output.sorted_end().position;
@@ -278,6 +281,10 @@ impl<'a> CopyRun<'a> {
                             from if from.pos == 0 => chunk,
                             from => chunk.copy_to_chunk(from, chunk.end_cursor()),
                         };
+                        // A payload that spans the copy's end would make offsets overlap.
+                        if copied_ends.get(&slot).is_some_and(|end| chunk.first_offset() < *end) {
+                            return Err(AdminError::DivergedSource);
+                        }
                         offsets.start = chunk.next_offset();
                         let size_bytes = chunk.counts().bytes.into();
                         progress(
@@ -353,7 +360,7 @@ fn lost(view: &View, slot: u32, damage: Option<Damage>) -> AdminError {
 
 /// Returns whether the source no longer has what the copy got from it. Besides the end offsets of
 /// all logs, this compares the last copied payloads of those that were written to most recently.
-fn has_diverged(source: &View, copy: &View, format: &RecordFormat) -> Result<bool> {
+fn has_diverged(source: &View, copy: &View) -> Result<bool> {
     let mut common = Vec::new();
     for (slot, name, copied) in copy.state.logs.iter_slots() {
         let log = source.state.logs.get_by_slot(slot).filter(|(_, log)| log.id == copied.id);
@@ -367,9 +374,7 @@ fn has_diverged(source: &View, copy: &View, format: &RecordFormat) -> Result<boo
     }
     common.sort_unstable();
     for (_, slot, offset) in common.into_iter().take(COMPARED_LOGS) {
-        // A repair may have given the payload up since.
-        let original =
-            read_payload(source, slot, offset)?.filter(|bytes| *bytes != format.placeholder);
+        let original = read_payload(source, slot, offset)?;
         if original.zip(read_payload(copy, slot, offset)?).is_some_and(|(a, b)| a != b) {
             return Ok(true);
         }

@@ -1211,6 +1211,31 @@ fn copy_refuses_a_source_that_was_rolled_back_or_has_lost_data() {
     assert!(matches!(result, Err(AdminError::CorruptSource(_))), "{result:?}");
 }
 
+#[test]
+fn copy_refuses_a_placeholder_that_spans_the_end_of_the_backup() {
+    let (base, journal, _) = populate(false, 8, 10);
+    drop(journal);
+    let (log, placeholder) = (&topic_log(1, 0), format().placeholder);
+    for is_truncated in [false, true] {
+        let [source, repaired] = [(); 2].map(|()| Location::new(false, &base.files()));
+        let backup = Location::new(false, &Files::new());
+        let first = source.start(false).unwrap().append(log, b"p0");
+        copy(&source, &backup).unwrap();
+        let mut journal = repaired.start(false).unwrap();
+        journal.write(&[Command::Append(Append { count: 3, ..Append::new(log, &placeholder) })]);
+        if is_truncated {
+            // Nothing is left to compare beforehand.
+            journal.write(&[Command::Truncate { log, before: first + 2 }]);
+        }
+        let before = backup.files();
+
+        let result = copy(&repaired, &backup);
+
+        assert!(matches!(result, Err(AdminError::DivergedSource)), "{result:?}");
+        assert!(is_truncated || backup.files() == before);
+    }
+}
+
 /// Removes the first file whose name contains `kind` and whose content contains `marker`, or
 /// corrupts it there if it is a WAL segment.
 fn destroy(location: &Location, kind: &str, marker: &[u8]) -> Location {
