@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::output::{Chunks, Output, pipe};
+use super::repair::REPAIR_REGISTER;
 use super::replay::INTERRUPTED;
 use super::storage::{Listing, Storage, segment_location};
 use super::verify::retained_bytes;
@@ -68,6 +69,8 @@ struct Origin {
     copied_end: Position,
     /// The end of the copy's own journal. If it is not, a broker has continued the journal.
     own_end: Position,
+    /// The value of the source's [`REPAIR_REGISTER`], or empty if it was never repaired.
+    last_repair: Vec<u8>,
 }
 
 impl Origin {
@@ -76,6 +79,7 @@ impl Origin {
         for number in [self.source_end, self.copied_end, self.own_end] {
             put_varint(number, &mut bytes);
         }
+        bytes.extend(&self.last_repair);
         bytes
     }
 
@@ -86,6 +90,7 @@ impl Origin {
             source_end: reader.varint()?,
             copied_end: reader.varint()?,
             own_end: reader.varint()?,
+            last_repair: reader.0.to_vec(),
         })
     }
 }
@@ -149,11 +154,13 @@ struct CopyRun<'a> {
 impl<'a> CopyRun<'a> {
     /// Finds out what the destination already has.
     fn resume(view: View, destination: &'a Storage, format: &RecordFormat) -> Result<Self> {
+        let last_repair = view.state.registers.get(REPAIR_REGISTER);
         let mut origin = Origin {
             journal_id: view.journal_id,
             source_end: view.end.position,
             copied_end: 0,
             own_end: 0,
+            last_repair: last_repair.map_or_else(Vec::new, |register| register.value.to_vec()),
         };
         let copy = match View::open(destination, format, Extent::Incomplete) {
             Err(AdminError::Storage(OpenError::NoJournal))
@@ -204,9 +211,11 @@ impl<'a> CopyRun<'a> {
             let damage = Damage::new(destination.segment_name((0, 0)), "is missing");
             return Err(AdminError::CorruptDestination(damage));
         }
-        if previous.as_ref().is_some_and(|previous| previous.source_end > view.end.position)
-            || has_diverged(&view, &copy)?
-        {
+        // The state of a repaired source does not describe the payloads that were copied before.
+        let is_outdated = |previous: &Origin| {
+            previous.source_end > view.end.position || previous.last_repair != origin.last_repair
+        };
+        if previous.as_ref().is_some_and(is_outdated) || has_diverged(&view, &copy)? {
             return Err(AdminError::DivergedSource);
         }
         for (slot, _, copied) in copy.state.logs.iter_slots() {

@@ -19,6 +19,9 @@ use crate::predecessor::JournalEnd;
 use crate::shared::packing::payload_pointers;
 use crate::shared::segments::ListedSegment;
 
+/// The register that holds the position at which the last repair began.
+pub(super) const REPAIR_REGISTER: &str = "repair/position";
+
 type Emit<'a> = &'a mut dyn FnMut(u32, Chunk) -> Result<()>;
 
 impl Assessment {
@@ -54,9 +57,10 @@ impl Assessment {
             progress(done_bytes, total_bytes);
         }
         // A second snapshot keeps the loss of one file from costing all metadata.
-        output.write_state(&mut self.view.state, None)?;
+        let register = Some((REPAIR_REGISTER, &end.position.to_le_bytes()[..]));
+        output.write_state(&mut self.view.state, register)?;
         output.mark_completed();
-        output.write_state(&mut self.view.state, None)?;
+        output.write_state(&mut self.view.state, register)?;
         output.commit_atomically()?;
         let directory = format!("quarantine/{}", output.end.position);
         self.quarantine(&output.segments, &directory)?;

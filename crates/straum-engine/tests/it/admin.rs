@@ -1212,6 +1212,25 @@ fn copy_refuses_a_source_that_was_rolled_back_or_has_lost_data() {
 }
 
 #[test]
+fn backup_is_continued_only_until_the_next_repair_of_its_source() {
+    for is_bucket in [false, true] {
+        let (source, journal, _) = populate(is_bucket, 8, 10);
+        drop(journal);
+        for _ in 0..2 {
+            let backup = Location::new(is_bucket, &Files::new());
+            (0..2).for_each(|_| _ = copy(&source, &backup).unwrap());
+            let before = backup.files();
+
+            repair(&source);
+
+            let result = copy(&source, &backup);
+            assert!(matches!(result, Err(AdminError::DivergedSource)), "{result:?}");
+            assert!(backup.files() == before);
+        }
+    }
+}
+
+#[test]
 fn copy_refuses_a_placeholder_that_spans_the_end_of_the_backup() {
     let (base, journal, _) = populate(false, 8, 10);
     drop(journal);

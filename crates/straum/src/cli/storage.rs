@@ -156,7 +156,11 @@ fn next_step(error: &AdminError) -> &'static str {
         AdminError::CorruptDestination(_) => {
             ". Copy to an empty location instead, such as a new directory, prefix or ?schema=NAME"
         }
-        AdminError::ForeignDestination | AdminError::DivergedSource => {
+        AdminError::DivergedSource => {
+            ". Copy to an empty location instead, such as a new directory, prefix or ?schema=NAME. \
+             If this one is now incomplete, `straum storage repair` takes it back to the last copy"
+        }
+        AdminError::ForeignDestination => {
             ". It was not modified; copy to an empty location instead, such as a new \
              directory, prefix or ?schema=NAME"
         }
