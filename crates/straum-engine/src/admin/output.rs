@@ -384,8 +384,8 @@ impl<'a> Output<'a> {
 /// Returns the first generation from `unused` on whose low 16 bits are those of the journal's `end`.
 ///
 /// A run uploads only after it has appended an anchor, so no two runs upload at the same `end`. The
-/// late upload of a stalled run therefore cannot overwrite a segment of another one, unless their ends
-/// are a multiple of 65,536 entries apart.
+/// late upload of a stalled run therefore cannot overwrite a segment of another one, unless their
+/// ends are a multiple of 65,536 entries apart.
 fn bucket_generation(unused: u32, end: Position) -> u32 {
     let first = unused.max(FIRST_BUCKET_GENERATION);
     let step = end.wrapping_sub(first.into()) & 0xFFFF;

@@ -65,7 +65,7 @@ enum Slot {
     Missing,
     /// The entry at this position. The bytes are unverified if another position was asked for.
     Holds(Position, Bytes),
-    /// No intact entry. `is_same_lap` is whether the object is known to be of the lap that was asked for.
+    /// No intact entry. `is_same_lap` is whether it is known to be of the requested lap.
     Corrupt {
         is_same_lap: bool,
     },
