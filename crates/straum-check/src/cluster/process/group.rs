@@ -3,11 +3,17 @@
 use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, ExitStatus};
+use std::thread::sleep;
+use std::time::Duration;
 
-use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 
 use super::reaper;
+
+/// How often a pause checks whether the process has stopped, and how many times at most before it
+/// starts over.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+const MAX_POLLS: u32 = 5_000;
 
 /// A process group. Dropping it kills all its processes.
 #[derive(Debug)]
@@ -35,14 +41,22 @@ impl ProcessGroup {
     /// Pauses the process (SIGSTOP) and waits until all of its threads have stopped. The signal is
     /// delivered to one thread, and the others may run briefly afterwards.
     pub(crate) fn pause(&self) -> io::Result<()> {
-        self.signal(Signal::STOP);
-        let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-        while let Err(error) = waitid(WaitId::Pid(self.pid), options) {
-            if error != Errno::INTR {
-                return Err(error.into());
+        let changes = WaitIdOptions::STOPPED | WaitIdOptions::EXITED;
+        let options = changes | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        let mut polls = 20;
+        loop {
+            self.signal(Signal::STOP);
+            for _ in 0..polls {
+                if waitid(WaitId::Pid(self.pid), options)?.is_some() {
+                    return Ok(());
+                }
+                sleep(POLL_INTERVAL);
             }
+            // A shell cannot stop while it waits for a vfork child that has been stopped too.
+            self.signal(Signal::CONT);
+            sleep(POLL_INTERVAL);
+            polls = MAX_POLLS.min(2 * polls);
         }
-        Ok(())
     }
 
     /// Returns whether the process has exited. Does not reap it, so its PID stays reserved.
@@ -64,5 +78,21 @@ impl ProcessGroup {
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
         let _ = self.kill_and_wait();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shell_can_be_paused_while_it_starts_a_command() {
+        let script = "while :; do env true; done";
+        let group = ProcessGroup::spawn(Command::new("sh").args(["-c", script])).unwrap();
+        for _ in 0..300 {
+            group.pause().unwrap();
+            group.signal(Signal::CONT);
+            sleep(POLL_INTERVAL);
+        }
     }
 }
