@@ -10,6 +10,7 @@ use straum_engine::{Offset, ReadBudget, ReadPlan};
 use crate::api::call::ApiCall;
 use crate::broker::handle::run_blocking;
 use crate::convert::lossless_cast;
+use crate::limits::memory::Account;
 
 /// The size of a prefetched span, in bytes.
 const SPAN_BYTES: u64 = 4 * 1024 * 1024;
@@ -77,33 +78,49 @@ impl RemotePrefetcher {
 /// Prefetches the next span of a log, if a consumer that continues at `next` needs it soon and
 /// there is memory to spare.
 pub fn prefetch(call: &ApiCall, log: Box<str>, next: Offset) {
-    let (server, account) = (&call.server, call.scope.memory.account());
-    let Some(memory) = account.try_reserve_spare(lossless_cast(2 * SPAN_BYTES)) else { return };
-    let Some(start) = server.remote_prefetcher.claim_next_span(&log, next, Instant::now()) else {
-        return;
-    };
-    let server = Arc::clone(server);
+    let prefetcher = &call.server.remote_prefetcher;
+    let Some(start) = prefetcher.claim_next_span(&log, next, Instant::now()) else { return };
+    let (server, account) = (Arc::clone(&call.server), Arc::clone(call.scope.memory.account()));
     tokio::spawn(async move {
         let log_name = log.clone();
         let read = server.broker.read_local(move |broker| {
             broker.engine().read(&log_name, start, SPAN_BYTES, &mut ReadBudget::new(SPAN_BYTES, 0))
         });
         let end = match read.await.ok().flatten() {
-            Some(read) => run_blocking(move || prefetch_span(read)).await.ok().flatten(),
+            Some(read) => run_blocking(move || prefetch_span(read, &account)).await.ok().flatten(),
             None => None,
         };
         server.remote_prefetcher.finish_span(&log, end);
-        drop(memory);
     });
 }
 
-fn prefetch_span(read: ReadPlan) -> Option<Offset> {
+/// Reads a span and returns its end offset, or `None` if the read fails or lacks memory.
+fn prefetch_span(read: ReadPlan, account: &Arc<Account>) -> Option<Offset> {
+    // A batch can be far larger than a span, and is held twice while it is read.
+    let bytes = 2 * (read.size_bytes() + read.max_excess_bytes());
+    let _memory = account.try_reserve_spare(lossless_cast(bytes))?;
     read.fetch().ok()?.next_offset()
 }
 
 #[cfg(test)]
 mod tests {
+    use straum_engine::{Engine, Now};
+
     use super::*;
+    use crate::limits::memory::{MemoryBudget, PinnedMemory};
+
+    #[test]
+    fn batch_is_prefetched_only_if_there_is_memory_for_it() {
+        let mut engine = Engine::in_memory();
+        engine.append("a", &vec![0; 8 << 20]).unwrap();
+        _ = engine.sync(Now { time_ms: 0, elapsed_ms: 0 }).unwrap();
+        for (capacity_bytes, end) in [(48 << 20, None), (128 << 20, Some(1))] {
+            let budget = MemoryBudget::new(capacity_bytes, PinnedMemory::default());
+            let account = budget.open_account("client".into(), 1);
+            let read = engine.read("a", 0, SPAN_BYTES, &mut ReadBudget::new(SPAN_BYTES, 0));
+            assert_eq!(prefetch_span(read.unwrap(), &account), end);
+        }
+    }
 
     #[test]
     fn prefetch_stays_one_span_ahead_of_consumer() {
