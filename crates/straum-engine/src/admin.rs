@@ -88,6 +88,9 @@ pub struct Report {
     /// The offsets that a repair replaces with the output of a compaction, because that has lost
     /// less. A lost entry may have done the same, or else the compaction had been abandoned.
     pub compactions: Vec<(LogName, Range<Offset>)>,
+    /// The topics that a repair truncates, compacts or deletes as a surviving entry says, although
+    /// the brokers may have rejected that because of a lost one.
+    pub doubtful_deletions: Vec<String>,
     /// The names under which a repair recreates topics whose definition was lost.
     pub recovered_topics: Vec<String>,
     /// The size of the retained payloads, in bytes.

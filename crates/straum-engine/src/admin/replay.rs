@@ -56,6 +56,7 @@ pub(super) struct Findings {
     pub(super) has_unknown_losses: bool,
     pub(super) may_have_forked: bool,
     pub(super) may_lack_compacted_records: bool,
+    pub(super) doubtful_deletions: BTreeSet<String>,
     pub(super) recovered_topics: Vec<String>,
     /// The positions whose objects are corrupt or belong to another history.
     pub(super) unusable_entries: Vec<Position>,
@@ -115,6 +116,13 @@ pub(super) fn placeholder_counts(offsets: Range<Offset>) -> impl Iterator<Item =
     offsets.step_by(MAX_PLACEHOLDER_OFFSETS as usize).map(move |start| {
         u32::try_from(end - start).unwrap_or(u32::MAX).min(MAX_PLACEHOLDER_OFFSETS)
     })
+}
+
+fn deletes_records(command: &Command<'_>) -> bool {
+    matches!(
+        command,
+        Command::Truncate { .. } | Command::Compact { .. } | Command::DeleteTopic { .. }
+    )
 }
 
 /// The end of a transaction after a lost entry. It may have been rejected originally, so it counts
@@ -329,6 +337,9 @@ impl<'a> Replay<'a> {
                     self.vacate_topic_name(command, &conditions);
                 }
                 if conditions.iter().all(|condition| self.may_hold(condition)) {
+                    if self.is_degraded && commands.iter().any(deletes_records) {
+                        self.doubt_deletion(&conditions);
+                    }
                     for command in &commands {
                         self.apply_command(command);
                     }
@@ -337,6 +348,13 @@ impl<'a> Replay<'a> {
                 }
             }
         }
+    }
+
+    /// Reports a deletion that was conditional on a topic. A lost entry may have made the conditions
+    /// fail, and no later entry records that. Skipping it would bring deleted records back.
+    fn doubt_deletion(&mut self, conditions: &[Condition]) {
+        let topics = conditions.iter().filter_map(|it| it.register.strip_prefix(TOPIC_PREFIX));
+        self.findings.doubtful_deletions.extend(topics.map(str::to_owned));
     }
 
     /// If a command creates a topic whose name is taken since before a lost entry, that entry has

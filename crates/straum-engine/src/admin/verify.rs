@@ -127,6 +127,7 @@ impl Assessment {
             has_unknown_losses: findings.has_unknown_losses,
             may_have_forked: findings.may_have_forked,
             may_lack_compacted_records: findings.may_lack_compacted_records,
+            doubtful_deletions: findings.doubtful_deletions.iter().cloned().collect(),
             recovered_topics: findings.recovered_topics.clone(),
             size_bytes: retained_bytes(state),
         }

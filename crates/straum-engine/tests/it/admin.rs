@@ -1425,6 +1425,31 @@ fn write_that_conflicted_with_a_deletion_stays_rejected() {
 }
 
 #[test]
+fn deletion_that_conflicted_with_a_lost_entry_is_reported() {
+    let (register, log) = ("topic/kept", &topic_log(8, 0));
+    let prefix = &format!("{log}{COMPACTED_PREFIX}1");
+    let put_topic = |metadata| {
+        [Command::PutTopic { register, id: 8, partitions: 1, max_total_partitions: 99, metadata }]
+    };
+    for deletion in [
+        Command::Truncate { log, before: 1 },
+        Command::Compact { log, id: 0, prefix, end: 1, checkpoint: b"" },
+        Command::DeleteTopic { register },
+    ] {
+        let (location, mut journal, _) = populate(true, 14, 0);
+        journal.write(&put_topic(b"m"));
+        let mut batch = straum_engine::WriteBatch::from(deletion);
+        batch.require_version(register, journal.engine().last_version());
+        journal.append(log, b"p0");
+        journal.write(&put_topic(b"LOST"));
+        journal.write_batches([batch].into_iter());
+
+        assert_eq!(verify(&location).doubtful_deletions, [""; 0]);
+        assert_eq!(verify(&destroy(&location, "entry/", b"LOST")).doubtful_deletions, ["kept"]);
+    }
+}
+
+#[test]
 fn journal_that_ends_inside_an_unreadable_segment_has_unknown_losses() {
     let (original, restored) = (populate(true, 14, 0).0, Location::new(true, &Files::new()));
     copy(&original, &restored).unwrap();

@@ -62,6 +62,7 @@ impl<W: Write> Printer<W> {
             may_have_forked,
             may_lack_compacted_records,
             compactions,
+            doubtful_deletions,
             recovered_topics,
             size_bytes,
         } = report;
@@ -81,6 +82,7 @@ impl<W: Write> Printer<W> {
                 "has_unknown_losses": has_unknown_losses,
                 "may_have_forked": may_have_forked,
                 "may_lack_compacted_records": may_lack_compacted_records,
+                "doubtful_deletions": doubtful_deletions,
                 "recovered_topics": recovered_topics,
                 "size_bytes": size_bytes,
                 "is_repaired": quarantine.is_some(),
@@ -129,6 +131,12 @@ impl<W: Write> Printer<W> {
             let offsets = format_range(offsets);
             writeln!(out, "  topic {}{partition}: {part}{noun} {offsets}", log.topic)?;
         }
+        for topic in &report.doubtful_deletions {
+            writeln!(
+                out,
+                "  topic {topic}: possibly records whose deletion or compaction was rejected because of a lost entry"
+            )?;
+        }
         if report.may_lack_compacted_records {
             writeln!(out, "  possibly the already compacted records of any compacted topic")?;
         }
@@ -143,7 +151,10 @@ impl<W: Write> Printer<W> {
                 out,
                 "  possibly the newest records of any partition; no evidence of them survives, so their offsets may be assigned again"
             )?;
-        } else if losses.is_empty() && !report.may_lack_compacted_records && !report.may_have_forked
+        } else if losses.is_empty()
+            && report.doubtful_deletions.is_empty()
+            && !report.may_lack_compacted_records
+            && !report.may_have_forked
         {
             writeln!(out, "  none")?;
         }
