@@ -30,6 +30,11 @@ const REQUESTS_PER_CLIENT: usize = 8;
 /// The maximum delay between a client's requests.
 const MAX_THINK_TIME_MS: u64 = 250;
 
+/// The maximum number of attempts to probe a topic. Each that fails can leave a write with an `info`
+/// outcome, and too many of those make the linearizability search give up.
+const MAX_PROBES: usize = 4;
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
 const MAX_PARTITIONS: i32 = 6;
 
 /// The configs that clients alter. Each accepts any large number.
@@ -54,10 +59,7 @@ pub(super) fn run_rounds(run: &SharedRunState, seed: u64) {
             }
         });
         run.sleep_unless_workload_over(Duration::from_nanos(METADATA_LAG));
-        let mut admin = AdminClient::new(run, topic, rng.fork());
-        while !run.is_workload_over() && !admin.verify_and_delete() {
-            run.sleep_unless_workload_over(Duration::from_secs(1));
-        }
+        AdminClient::new(run, topic, rng.fork()).verify_and_delete();
     }
 }
 
@@ -103,19 +105,29 @@ impl<'r> AdminClient<'r> {
         }
     }
 
-    /// Probes the topic's state after the race, then deletes it. Returns `false` on an `info`
-    /// outcome.
-    fn verify_and_delete(&mut self) -> bool {
-        let requests = [
-            AdminRequest::Metadata { partitions: 0 },
-            // A read that returns this value cannot be stale, so it is conclusive even after a
-            // fault.
-            self.random_set_config(),
-            AdminRequest::DescribeConfigs { configs: [].into() },
-            self.random_create_partitions(),
-            AdminRequest::DeleteTopic,
-        ];
-        requests.into_iter().all(|request| self.send_and_record(request))
+    /// Probes the topic's state after the race, then deletes it.
+    fn verify_and_delete(&mut self) {
+        for _ in 0..MAX_PROBES {
+            self.send_until_definite(&AdminRequest::Metadata { partitions: 0 });
+            let probe = [
+                // A read that returns this value cannot be stale, so it is conclusive even after a
+                // fault.
+                self.random_set_config(),
+                AdminRequest::DescribeConfigs { configs: [].into() },
+                self.random_create_partitions(),
+            ];
+            if self.run.is_workload_over() || probe.into_iter().all(|it| self.send_and_record(it)) {
+                break;
+            }
+            self.run.sleep_unless_workload_over(RETRY_PAUSE);
+        }
+        self.send_until_definite(&AdminRequest::DeleteTopic);
+    }
+
+    fn send_until_definite(&self, request: &AdminRequest) {
+        while !self.run.is_workload_over() && !self.send_and_record(request.clone()) {
+            self.run.sleep_unless_workload_over(RETRY_PAUSE);
+        }
     }
 
     fn random_create_partitions(&mut self) -> AdminRequest {
