@@ -1,7 +1,8 @@
 //! The checker (`straum-check kafka`) finds no anomaly in this broker, and detects every injected
 //! bug.
 
-use std::thread;
+use std::sync::Mutex;
+use std::{iter, thread};
 
 use crate::common::in_memory_server;
 use crate::faulty_broker::Bug;
@@ -18,7 +19,11 @@ use tokio::net::TcpListener;
 use tokio::runtime::Builder;
 
 /// The maximum number of runs to detect an injected bug. Most bugs need one.
-const MAX_ATTEMPTS: u64 = 20;
+const MAX_ATTEMPTS: u64 = 12;
+
+/// The number of injected bugs that are checked at a time. Runs mostly wait, but each has dozens of
+/// threads, so all at once would starve each other and the other tests on a busy machine.
+const CONCURRENT_RUNS: usize = 8;
 
 /// The duration of a workload.
 const TIME_LIMIT: Nanos = 4 * SECOND;
@@ -108,22 +113,27 @@ fn checker_detects_every_injected_bug_without_false_positives() {
     };
     let assert_detected = |bug: Bug| {
         let (address, _runtime) = start(Some(bug));
-        let is_detected = |seed| {
+        let is_detected = |attempt: u64| {
             let workload = (bug.needs_transactions(), bug.needs_share_groups());
             // A resurrected record only counts as an anomaly if it was absent for 5 seconds.
-            let scale = if bug == Bug::ResurrectRecord { 3 } else { 1 };
-            let findings = check_run(Some(bug), workload, address, seed, scale).findings;
+            let scale = attempt.max(if bug == Bug::ResurrectRecord { 3 } else { 1 });
+            let findings = check_run(Some(bug), workload, address, attempt, scale).findings;
             let names: Vec<_> = findings.iter().map(|finding| finding.name).collect();
-            println!("{bug:?}, seed {seed}: {names:?}");
+            println!("{bug:?}, attempt {attempt}: {names:?}");
             names.iter().any(|name| bug.expected_anomalies().contains(name))
         };
         // Bugs trigger on a counter, so a single run may miss the window in which one is visible.
+        // Each attempt is longer than the last, because little happens in a short run under load.
         assert!((1..=MAX_ATTEMPTS).any(is_detected), "{bug:?} was not detected");
     };
+    let bugs = Mutex::new(Bug::all());
+    let next_bug = || bugs.lock().unwrap().next();
     thread::scope(|scope| {
-        for bug in Bug::all() {
-            scope.spawn(move || assert_detected(bug));
+        for _ in 0..CONCURRENT_RUNS {
+            scope.spawn(|| iter::from_fn(next_bug).for_each(assert_detected));
         }
+    });
+    thread::scope(|scope| {
         for workload in [(false, false), (true, false), (false, true), (true, true)] {
             scope.spawn(move || {
                 assert_valid(|scale| {
