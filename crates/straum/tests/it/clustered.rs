@@ -452,12 +452,16 @@ async fn pending_heartbeats_do_not_block_others_while_object_storage_is_slow() {
         let members: Vec<_> = (0..200).map(member).collect();
         let group_count = |broker: &Broker| broker.coordinator().groups().iter().count();
         while broker.server.broker.read_local(group_count).await.unwrap() < members.len() {
+            if members.iter().any(tokio::task::JoinHandle::is_finished) {
+                return false; // Its heartbeat failed, perhaps before its group was created.
+            }
             sleep(Duration::from_millis(5)).await;
         }
         broker.set_store_unreachable(false);
         for member in members {
             let code = member.await.unwrap().unwrap().error_code;
-            if code == ResponseError::CoordinatorNotAvailable.code() {
+            let retriable = [ResponseError::CoordinatorNotAvailable, ResponseError::NotCoordinator];
+            if retriable.iter().any(|error| error.code() == code) {
                 return false;
             }
             assert_eq!(code, 0);
