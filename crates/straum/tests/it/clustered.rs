@@ -451,10 +451,12 @@ async fn pending_heartbeats_do_not_block_others_while_object_storage_is_slow() {
         };
         let members: Vec<_> = (0..200).map(member).collect();
         let group_count = |broker: &Broker| broker.coordinator().groups().iter().count();
-        while broker.server.broker.read_local(group_count).await.unwrap() < members.len() {
-            if members.iter().any(tokio::task::JoinHandle::is_finished) {
-                return false; // Its heartbeat failed, perhaps before its group was created.
-            }
+        let mut all_pending = true;
+        while all_pending
+            && broker.server.broker.read_local(group_count).await.unwrap() < members.len()
+        {
+            // A heartbeat can fail before its group is created.
+            all_pending = !members.iter().any(tokio::task::JoinHandle::is_finished);
             sleep(Duration::from_millis(5)).await;
         }
         broker.set_store_unreachable(false);
@@ -466,7 +468,7 @@ async fn pending_heartbeats_do_not_block_others_while_object_storage_is_slow() {
             }
             assert_eq!(code, 0);
         }
-        true
+        all_pending
     };
     // A heartbeat can time out on a busy machine. If it blocks the others, it always does.
     run_scenario(async { while !all_join().await {} }).await;
