@@ -108,6 +108,9 @@ impl<'r> AdminClient<'r> {
     /// Probes the topic's state after the race, then deletes it.
     fn verify_and_delete(&mut self) {
         for _ in 0..MAX_PROBES {
+            // Waits out an outage, which a cached read cannot do. This write is always rejected, so
+            // its `info` outcomes do not enlarge the search.
+            self.send_until_definite(&AdminRequest::CreatePartitions { count: 1 });
             self.send_until_definite(&AdminRequest::Metadata { partitions: 0 });
             let probe = [
                 // A read that returns this value cannot be stale, so it is conclusive even after a
@@ -200,5 +203,43 @@ impl<'r> AdminClient<'r> {
                 Ok(code)
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::net::TcpListener;
+
+    use super::super::codec::ByteWriter;
+    use super::super::run::TopicLayout;
+    use super::*;
+
+    /// A topic that was lost in a failover goes unnoticed if it is deleted without being probed.
+    #[test]
+    fn topic_is_not_deleted_while_brokers_only_serve_cached_metadata() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let run = SharedRunState::new(vec![(address, address)], TopicLayout::default());
+        let api_key = |frame: [u8; 6]| i16::from_be_bytes([frame[4], frame[5]]);
+        let mut writes = Vec::new();
+        thread::scope(|scope| {
+            scope.spawn(|| AdminClient::new(&run, "t", Rng::with_seed(1)).verify_and_delete());
+            while writes.len() <= MAX_PROBES {
+                let (mut stream, _) = listener.accept().unwrap();
+                let mut frame = [0; 6];
+                stream.read_exact(&mut frame).unwrap();
+                if api_key(frame) != topics::metadata("t").api_key {
+                    writes.push(api_key(frame));
+                    continue;
+                }
+                let header = ByteWriter::default().i32(0).i32(0).i32(0).string("cluster").i32(0);
+                let response = header.i32(1).i16(0).string("t").i8(0).i32(0);
+                stream.write_all(&ByteWriter::default().bytes(&response.0).0).unwrap();
+                stream.read_to_end(&mut Vec::new()).unwrap();
+            }
+            run.end_workload();
+        });
+        assert!(!writes.contains(&topics::delete_topic("t", 0).api_key), "{writes:?}");
     }
 }

@@ -91,7 +91,7 @@ pub(super) struct OperationContext {
 }
 
 /// The topics of a run. Each partition is a log in the history, identified by a [`KeyId`].
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct TopicLayout {
     /// The prefix of every topic and group name.
     pub(super) prefix: String,
