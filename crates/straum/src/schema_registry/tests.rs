@@ -1,5 +1,6 @@
 //! Decodes hand-encoded records with schemas from an in-process registry.
 
+use std::fmt::Display;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 
@@ -15,7 +16,7 @@ struct FakeRegistry {
 
 impl FakeRegistry {
     /// Serves the status and body that `respond` returns for a path.
-    fn start(respond: impl Fn(&str) -> (u16, Value) + Send + 'static) -> Self {
+    fn start<B: Display>(respond: impl Fn(&str) -> (u16, B) + Send + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://alice:s3%2Fcret@{}/", listener.local_addr().unwrap());
         let requests = Arc::new(Mutex::new(Vec::new()));
@@ -34,23 +35,25 @@ impl FakeRegistry {
     }
 
     /// Serves `schema` as id 1, and `subjects` as the first versions of their names.
-    fn with_schema(schema: Value, subjects: Value) -> Self {
+    fn with_schema(schema: &Value, subjects: Value) -> Self {
+        // Serialized in advance: on a busy machine, a large schema takes longer than a request may.
+        let schema = schema.to_string();
         Self::start(move |path| match path.split('/').collect::<Vec<_>>()[1..] {
             ["schemas", "ids", "1"] => (200, schema.clone()),
             ["subjects", name, "versions", "1"] if !subjects[name].is_null() => {
-                (200, subjects[name].clone())
+                (200, subjects[name].to_string())
             }
-            _ => (404, json!({ "error_code": 40403 })),
+            _ => (404, json!({ "error_code": 40403 }).to_string()),
         })
     }
 
     fn avro(schema: &Value) -> Self {
-        Self::with_schema(json!({ "schema": schema.to_string() }), json!({}))
+        Self::with_schema(&json!({ "schema": schema.to_string() }), json!({}))
     }
 
     fn protobuf(schema: &str) -> Self {
         let schema = format!("syntax = 'proto3'; {schema}");
-        Self::with_schema(json!({ "schemaType": "PROTOBUF", "schema": schema }), json!({}))
+        Self::with_schema(&json!({ "schemaType": "PROTOBUF", "schema": schema }), json!({}))
     }
 
     fn decode(&self, payload: &[u8]) -> Result<String, DecodeError> {
@@ -105,7 +108,7 @@ fn avro_fields_keep_their_order_and_references_are_followed() {
     );
     let (to_line, to_money) = (reference("shop.Line", "line"), reference("shop.Money", "money"));
     let registry = FakeRegistry::with_schema(
-        json!({ "schema": order.to_string(), "references": [to_line, to_money] }),
+        &json!({ "schema": order.to_string(), "references": [to_line, to_money] }),
         json!({
             "line": { "schema": line.to_string(), "references": [to_money] },
             "money": { "schema": money.to_string(), "references": null },
@@ -168,7 +171,7 @@ fn protobuf_uses_message_indexes_imports_and_well_known_types() {
     let state = "syntax = 'proto3'; enum State { NEW = 0; SENT = 1; }";
     let references = [reference("shop/state.proto", "shop/state.proto")];
     let registry = FakeRegistry::with_schema(
-        json!({ "schemaType": "PROTOBUF", "schema": schema, "references": references }),
+        &json!({ "schemaType": "PROTOBUF", "schema": schema, "references": references }),
         json!({ "shop%2Fstate.proto": { "schema": state } }),
     );
     assert_eq!(registry.decode(&[0, 8, 42]).unwrap(), r#"{"order_id":42,"paid":false}"#);
@@ -245,7 +248,7 @@ fn long_names_are_rejected() {
 #[test]
 fn json_becomes_one_line() {
     let schema = json!({ "schemaType": "JSON", "schema": "{}" });
-    let registry = FakeRegistry::with_schema(schema, json!({}));
+    let registry = FakeRegistry::with_schema(&schema, json!({}));
     assert_eq!(registry.decode(b"{\n  \"b\": 1,\n  \"a\": 2\n}").unwrap(), r#"{"b": 1,"a": 2}"#);
     assert_eq!(registry.decode(b"{"), Err(DecodeError::Mismatch(1)));
 }
@@ -260,14 +263,14 @@ fn unusable_schemas_are_reported_and_not_fetched_again() {
     let dangling = json!({ "schema": "\"a\"", "references": [reference("a", "gone")] });
     for (registry, reason) in [
         (endless, "more than 100 references"),
-        (FakeRegistry::with_schema(dangling, json!({})), "version 1 of gone is missing"),
+        (FakeRegistry::with_schema(&dangling, json!({})), "version 1 of gone is missing"),
         (FakeRegistry::avro(&json!("x".repeat(2 << 20))), "larger than 1 MiB"),
         (FakeRegistry::protobuf(&format!("extend {} {{}}", "a".repeat(40_000))), "32 KiB"),
         (FakeRegistry::protobuf("import 'gone.proto'; message A { Gone a = 1; }"), "Gone"),
     ] {
         let now = Instant::now();
         let error = registry.client.decode_at(&framed(1, &[0]), now).unwrap_err();
-        assert!(error.to_string().contains(reason), "{error}");
+        assert!(error.to_string().contains(reason), "expected {reason:?}: {error}");
         let requests = registry.request_count();
         assert_eq!(registry.client.decode_at(&framed(1, &[0]), now), Err(error));
         assert_eq!(registry.request_count(), requests);
