@@ -18,8 +18,10 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::runtime::Builder;
 
-/// The maximum number of runs to detect an injected bug. Most bugs need one.
-const MAX_ATTEMPTS: u64 = 12;
+/// The maximum number of runs to detect an injected bug beside the runs for other bugs, and then
+/// alone. Most bugs need one.
+const MAX_CONCURRENT_ATTEMPTS: u64 = 3;
+const MAX_SOLE_ATTEMPTS: u64 = 12;
 
 /// The number of injected bugs that are checked at a time. Runs mostly wait, but each has dozens of
 /// threads, so all at once would starve each other and the other tests on a busy machine.
@@ -111,9 +113,9 @@ fn checker_detects_every_injected_bug_without_false_positives() {
             None => run_and_check_with(&settings, broker, &mut ()), // Finishes even on a busy machine.
         }
     };
-    let assert_detected = |bug: Bug| {
+    let is_detected = |bug: Bug, max_attempts: u64| {
         let (address, _runtime) = start(Some(bug));
-        let is_detected = |attempt: u64| {
+        let is_detected_in = |attempt: u64| {
             let workload = (bug.needs_transactions(), bug.needs_share_groups());
             // A resurrected record only counts as an anomaly if it was absent for 5 seconds.
             let scale = attempt.max(if bug == Bug::ResurrectRecord { 3 } else { 1 });
@@ -124,15 +126,20 @@ fn checker_detects_every_injected_bug_without_false_positives() {
         };
         // Bugs trigger on a counter, so a single run may miss the window in which one is visible.
         // Each attempt is longer than the last, because little happens in a short run under load.
-        assert!((1..=MAX_ATTEMPTS).any(is_detected), "{bug:?} was not detected");
+        (1..=max_attempts).any(is_detected_in)
     };
     let bugs = Mutex::new(Bug::all());
     let next_bug = || bugs.lock().unwrap().next();
-    thread::scope(|scope| {
-        for _ in 0..CONCURRENT_RUNS {
-            scope.spawn(|| iter::from_fn(next_bug).for_each(assert_detected));
-        }
+    let missed: Vec<_> = thread::scope(|scope| {
+        let is_missed = |bug: &Bug| !is_detected(*bug, MAX_CONCURRENT_ATTEMPTS);
+        let find_missed = move || iter::from_fn(next_bug).filter(is_missed).collect::<Vec<_>>();
+        let threads: Vec<_> = (0..CONCURRENT_RUNS).map(|_| scope.spawn(find_missed)).collect();
+        threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
     });
+    // On a busy machine, concurrent runs starve each other for as long as they are repeated.
+    for bug in missed {
+        assert!(is_detected(bug, MAX_SOLE_ATTEMPTS), "{bug:?} was not detected");
+    }
     thread::scope(|scope| {
         for workload in [(false, false), (true, false), (false, true), (true, true)] {
             scope.spawn(move || {
