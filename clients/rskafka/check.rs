@@ -146,7 +146,8 @@ fn expect<T: PartialEq + std::fmt::Debug>(label: &str, actual: T, expected: T) -
     if actual == expected {
         return Ok(());
     }
-    let (actual, expected) = (format!("{actual:?}"), format!("{expected:?}"));
+    let actual = format!("{actual:?}");
+    let expected = format!("{expected:?}");
     Err(format!("FAILED: {label}: got {actual:.300}\nexpected {expected:.300}").into())
 }
 

@@ -14,7 +14,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let client = ClientBuilder::new(vec![bootstrap.clone()]).build().await?;
     let partition = client.partition_client(topic, 0, UnknownTopicHandling::Error).await?;
     for offset in offsets {
-        let (mut next, mut end) = (offset.parse()?, i64::MAX);
+        let mut next = offset.parse()?;
+        let mut end = i64::MAX;
         while next < end {
             let (records, high_watermark) =
                 partition.fetch_records(next, 1..1 << 20, 30_000).await?;

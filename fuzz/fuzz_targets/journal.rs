@@ -140,7 +140,8 @@ fn fix_up_wal(mut bytes: Vec<u8>) -> Vec<u8> {
     let size = bytes.len();
     fix_up_header(&mut bytes, b"STRAUMW\n", size);
     let mut position = read_u64(&bytes, 32).unwrap_or(0);
-    let (mut at, mut previous_crc) = (64, [0; 4]);
+    let mut at = 64;
+    let mut previous_crc = [0; 4];
     while at + 24 <= size {
         let length = u32::from_le_bytes([bytes[at], bytes[at + 1], 0, 0]) as usize;
         if length < 4 || at + 24 + length > size {

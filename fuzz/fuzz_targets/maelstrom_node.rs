@@ -40,7 +40,8 @@ fuzz_target!(|input: &[u8]| {
 
 fn handle([node, parser]: &mut [Node; 2], line: &Line<'_>) {
     let Line::Complete(line) = line else { return };
-    let (mut reply, mut parser_reply) = (Vec::new(), Vec::new());
+    let mut reply = Vec::new();
+    let mut parser_reply = Vec::new();
     let replied = node.handle_line(0, line, &mut reply).is_ok();
     let spaced = [b" ", *line].concat();
     assert_eq!(parser.handle_line(0, &spaced, &mut parser_reply).is_ok(), replied);

@@ -51,7 +51,8 @@ fuzz_target!(|input: &[u8]| {
 
 fn fuzz_scram(messages: &[u8], credential: &ScramCredential) {
     let mut messages = messages.split(|byte| *byte == 0);
-    let (first, last) = (messages.next().unwrap_or_default(), messages.next().unwrap_or_default());
+    let first = messages.next().unwrap_or_default();
+    let last = messages.next().unwrap_or_default();
     let Some(first) = ClientFirstMessage::parse(first) else { return };
     let (exchange, server_first) =
         first.start_exchange(credential.clone()).expect("failed to generate a nonce");

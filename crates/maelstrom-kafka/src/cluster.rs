@@ -169,7 +169,8 @@ impl ClusterNode {
             self.replica.cancel(token);
         }
         let ready = self.replica.poll();
-        (self.timeout_at_ns, self.failure) = (ready.timeout_at_ns, ready.failure);
+        self.timeout_at_ns = ready.timeout_at_ns;
+        self.failure = ready.failure;
         let outcomes = ready.outcomes.into_iter().map(|(token, outcome)| (token, outcome.offset()));
         let barriers = ready.read_barriers.into_iter().map(|token| (token, None));
         for (token, offset) in outcomes.chain(barriers) {

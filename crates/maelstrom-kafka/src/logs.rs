@@ -38,7 +38,9 @@ pub(crate) fn poll_logs<'k, K: AsRef<str>>(
 pub(crate) fn commit_commands<'a>(offsets: &'a [(Cow<'_, str>, Offset)]) -> Vec<Command<'a>> {
     let valid = offsets.iter().filter(|(key, _)| key.len() <= MAX_NAME_BYTES);
     let commit = |(key, offset): &'a (Cow<'_, str>, Offset)| {
-        let (log, offset, mode) = (&**key, *offset, OffsetCommitMode::Advance);
+        let log = &**key;
+        let offset = *offset;
+        let mode = OffsetCommitMode::Advance;
         Command::CommitOffset { group: GROUP, log, offset, metadata: b"", mode }
     };
     valid.map(commit).collect()

@@ -199,7 +199,8 @@ impl<'a> Request<'a> {
         let json = self.required_field(field, expected)?;
         serde_json::from_slice(json).map_err(|_| {
             let got = String::from_utf8_lossy(json);
-            let (name, got) = (field.name(), excerpt(&got, MAX_EXCERPT_BYTES));
+            let name = field.name();
+            let got = excerpt(&got, MAX_EXCERPT_BYTES);
             RequestError::malformed(format!("field {name:?}: expected {expected}, got {got}"))
         })
     }

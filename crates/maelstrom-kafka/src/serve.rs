@@ -41,11 +41,13 @@ pub(crate) fn serve(max_poll_bytes: u64) -> Result<(), ServeError> {
     let mut output = stdio_as_file(io::stdout()).map_err(io_error_mapper("open stdout"))?;
     let mut node =
         Node::new(max_poll_bytes, random_u64().map_err(io_error_mapper("get a random seed"))?);
-    let (started, start_since_epoch) =
-        (Instant::now(), Duration::from_millis(system::now().time_ms));
+    let started = Instant::now();
+    let start_since_epoch = Duration::from_millis(system::now().time_ms);
     let clock_ns =
         || u64::try_from((start_since_epoch + started.elapsed()).as_nanos()).unwrap_or(u64::MAX);
-    let (mut lines, mut line_number, mut out) = (LineBuffer::default(), 0_u64, Vec::new());
+    let mut lines = LineBuffer::default();
+    let mut line_number = 0_u64;
+    let mut out = Vec::new();
     loop {
         let timeout_ns = node.next_timeout_ns().map(|at_ns| at_ns.saturating_sub(clock_ns()));
         let is_readable =

@@ -146,7 +146,8 @@ impl FaultSchedule {
     pub fn take_due(&mut self, now: Nanos) -> Option<NemesisAction> {
         let entry = self.timetable.toggle_next_due(now)?;
         entry.schedule_next(self.interval);
-        let (rng, count) = (&mut entry.rng, self.node_count);
+        let rng = &mut entry.rng;
+        let count = self.node_count;
         Some(match (entry.kind, entry.is_active) {
             (FaultKind::Partition, true) => {
                 NemesisAction::Partition(choose_network_partition(rng, count))

@@ -427,8 +427,8 @@ fn start_clients<'s, 'r: 's>(
             clients.push(scope.spawn(move || admin::run_rounds(run, seed)));
         }
     }
-    let (failover_interval, seed) =
-        (can_fail_over.then_some(settings.fault_interval_ns), seeds.u64(..));
+    let failover_interval = can_fail_over.then_some(settings.fault_interval_ns);
+    let seed = seeds.u64(..);
     clients.push(scope.spawn(move || zombie::run_rounds(run, failover_interval, seed)));
     clients
 }
@@ -444,7 +444,8 @@ struct ProgressReporter<'a> {
 impl ProgressReporter<'_> {
     /// Reports progress. Returns `false` if the observer asks to stop the run.
     fn report(&mut self, phase: &'static str) -> bool {
-        let (now, active_time) = (self.run.now(), self.run.active_time());
+        let now = self.run.now();
+        let active_time = self.run.active_time();
         let state = self.run.state();
         let active = state.history.faults.iter().rev().take(100);
         let active = active.filter(|fault| fault.until_ns.is_none_or(|until| until > now));

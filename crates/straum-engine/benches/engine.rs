@@ -73,7 +73,9 @@ fn bench_offset_commit(c: &mut Criterion) {
     c.bench_function("commit", |b| {
         b.iter(|| {
             offset = (offset + 1) % 1_000_000;
-            let (group, log, mode) = ("g", "k0", OffsetCommitMode::Overwrite);
+            let group = "g";
+            let log = "k0";
+            let mode = OffsetCommitMode::Overwrite;
             let commit = Command::CommitOffset {
                 group,
                 log,

@@ -17,12 +17,14 @@ const APPENDS_PER_SYNC: u64 = 1_000;
 fn main() -> Result<(), Box<dyn Error>> {
     let mut arguments = std::env::args().skip(1);
     let mut next_argument = || arguments.next().ok_or("usage: stalls DIR LOGS PAYLOADS");
-    let (dir, log_count, payload_count) =
-        (next_argument()?, next_argument()?.parse::<u64>()?, next_argument()?.parse::<u64>()?);
+    let dir = next_argument()?;
+    let log_count = next_argument()?.parse::<u64>()?;
+    let payload_count = next_argument()?.parse::<u64>()?;
     let (mut engine, _) = Options::default().create(true).open(&dir)?;
     let before_bytes = read_proc_field("io", "wchar:")?;
-    let (mut received_bytes, mut max_append_latency, mut sync_latencies) =
-        (0, Duration::ZERO, Vec::new());
+    let mut received_bytes = 0;
+    let mut max_append_latency = Duration::ZERO;
+    let mut sync_latencies = Vec::new();
     let started = Instant::now();
     for n in 0..payload_count {
         let log_name = format!("k{}", n.wrapping_mul(0x9E37_79B9_7F4A_7C15) % log_count);

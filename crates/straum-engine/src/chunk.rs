@@ -343,7 +343,8 @@ impl Chunk {
 
     /// Like [`max_time_ms`](Self::max_time_ms), starting at the payload that contains `from`.
     pub(crate) fn max_time_ms_from(&self, from: Offset) -> u64 {
-        let (mut cursor, mut max_time_ms) = (self.seek(from), 0);
+        let mut cursor = self.seek(from);
+        let mut max_time_ms = 0;
         while let Some(payload) = self.next_payload(&mut cursor) {
             max_time_ms = max_time_ms.max(payload.time_ms);
             self.skip_short_frames(&mut cursor, u64::MAX); // These share the timestamp.
@@ -357,7 +358,8 @@ impl Chunk {
         if self.end.payloads == 1 || self.end.bytes as usize <= MAX_CHUNK_BYTES {
             return self.end.bytes;
         }
-        let (mut cursor, mut max_bytes) = (self.start_cursor(), 0);
+        let mut cursor = self.start_cursor();
+        let mut max_bytes = 0;
         loop {
             let bytes_before = cursor.bytes;
             if self.next_payload(&mut cursor).is_none() {
@@ -383,7 +385,8 @@ impl Chunk {
             let bytes_before = self.log_bytes_before(&next);
             let payload = self.next_payload(&mut next)?;
             if threshold.is_reached(self.log_bytes_before(&next), payload.time_ms) {
-                let (offset, time_ms) = (payload.offset, payload.time_ms);
+                let offset = payload.offset;
+                let time_ms = payload.time_ms;
                 return Some(PayloadMatch { offset, time_ms, bytes_before });
             }
         }
@@ -418,8 +421,8 @@ impl Chunk {
     /// case.
     #[expect(clippy::cast_possible_truncation, reason = "bounded by the chunk size")]
     fn skip_short_frames(&self, cursor: &mut ChunkCursor, target: u64) {
-        let (mut pos, mut remaining) =
-            (cursor.pos as usize, target.saturating_sub(cursor.offsets.into()));
+        let mut pos = cursor.pos as usize;
+        let mut remaining = target.saturating_sub(cursor.offsets.into());
         let before = remaining;
         while remaining > 0
             && let Some(header) = self.frames.get(pos)
@@ -453,7 +456,8 @@ impl Chunk {
     pub(crate) fn next_payload(&self, cursor: &mut ChunkCursor) -> Option<Payload<'_>> {
         let mut reader = ByteReader(self.frames.get(cursor.pos as usize..self.end.pos as usize)?);
         let frame = read_frame(&mut reader, cursor.time_ms)?;
-        let (size_bytes, Frame { count, time_ms, payload, .. }) = (frame.size_bytes(), frame);
+        let size_bytes = frame.size_bytes();
+        let Frame { count, time_ms, payload, .. } = frame;
         let offset = self.first_offset + u64::from(cursor.offsets);
         *cursor = ChunkCursor {
             pos: self.end.pos - reader.0.len() as u32,
@@ -481,7 +485,8 @@ impl Chunk {
         if budget.try_charge_all(payloads.into(), bytes.into()) {
             return to;
         }
-        let (mut end, mut next) = (from, from);
+        let mut end = from;
+        let mut next = from;
         while end.pos < to.pos
             && self.next_payload(&mut next).is_some()
             && budget.try_charge((next.bytes - end.bytes).into())
@@ -570,7 +575,8 @@ mod tests {
         let whole = sample_chunk(301);
         let all = payloads(&whole);
         for first in [0, 1, 150, 300] {
-            let (from, to) = (whole.seek(all[first].offset), whole.end_cursor());
+            let from = whole.seek(all[first].offset);
+            let to = whole.end_cursor();
             let part = whole.copy_to_chunk(from, to);
             assert_eq!(payloads(&part), all[first..]);
             let times = all[first..].iter().map(|payload| payload.time_ms);
@@ -585,8 +591,10 @@ mod tests {
                     Some(*payload)
                 );
             }
-            let (first_offset, counts) = (part.first_offset, part.counts());
-            let (start_bytes, base_time_ms) = (part.start_bytes, part.base_time_ms);
+            let first_offset = part.first_offset;
+            let counts = part.counts();
+            let start_bytes = part.start_bytes;
+            let base_time_ms = part.base_time_ms;
             let decoded =
                 Chunk::from_frames(first_offset, start_bytes, base_time_ms, counts, &part.frames);
             let decoded = decoded.unwrap();
@@ -608,7 +616,8 @@ mod tests {
         let mut chunk = Chunk::new(0, 0);
         while chunk.can_fit(10, 1) {
             chunk.push(b"0123456789", None, 1, chunk.end.time_ms + 300);
-            let (length, capacity) = (chunk.frames.len(), chunk.frames.capacity());
+            let length = chunk.frames.len();
+            let capacity = chunk.frames.capacity();
             assert!(
                 capacity <= if length < 100 { length + 24 } else { MAX_CHUNK_BYTES },
                 "{length}"

@@ -468,8 +468,8 @@ impl<F: FileSystem> DiskStorage<F> {
             previous_checksum: self.sorted.end().checksum,
         };
         let segments = vec![(previous.header.first_position, previous.size_bytes())];
-        let (end, use_incremental_producers) =
-            (self.wal.end(), self.use_incremental_producers(state));
+        let end = self.wal.end();
+        let use_incremental_producers = self.use_incremental_producers(state);
         let mut sort_job = SortJob::start(state, header, segments, end, use_incremental_producers);
         sort_job.source_ops = self.wal.queued_op_count();
         self.expects_retention = sort_job.retains_wal();

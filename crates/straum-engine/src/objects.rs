@@ -94,7 +94,8 @@ impl PayloadPointer {
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut reader = ByteReader(bytes);
-        let (instance, number) = (reader.u64()?, reader.varint()?);
+        let instance = reader.u64()?;
+        let number = reader.varint()?;
         let pointer = Self { instance, number, byte_offset: reader.varint()?, crc: reader.u32()? };
         reader.is_empty().then_some(pointer)
     }
@@ -121,7 +122,8 @@ pub(crate) fn read_payloads(
         )
     };
     let parts: Vec<_> = pointers.iter().map(to_range).collect();
-    let (mut expected, mut corrupt) = (pointers.iter(), None);
+    let mut expected = pointers.iter();
+    let mut corrupt = None;
     let result = object_store.read(&parts, &mut |bytes| {
         let Some((pointer, size_bytes)) = expected.next() else { return };
         let is_valid = bytes.len() == *size_bytes as usize

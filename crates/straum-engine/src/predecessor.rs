@@ -113,7 +113,8 @@ mod tests {
 
     #[test]
     fn predecessor_round_trips_and_rejects_truncation() {
-        let (mut effects, mut bytes) = (Vec::new(), Vec::new());
+        let mut effects = Vec::new();
+        let mut bytes = Vec::new();
         let end =
             LogEnd { name_crc: log_name_crc("123456789"), next_offset: 300, append_checksum: 9 };
         EntryEffects::encode(7, [end].into_iter(), &mut effects);

@@ -76,7 +76,8 @@ pub(crate) enum ChunkSlice {
 
 impl ChunkSlice {
     pub(crate) fn from_chunk(chunk: Chunk) -> Self {
-        let (from, to) = (chunk.start_cursor(), chunk.end_cursor());
+        let from = chunk.start_cursor();
+        let to = chunk.end_cursor();
         Self::Shared { chunk: Arc::new(chunk), from, to }
     }
 

@@ -55,7 +55,8 @@ pub(crate) struct SortedSegments<F: Directory> {
 
 impl<F: Directory> Clone for SortedSegments<F> {
     fn clone(&self) -> Self {
-        let (files, retained_wal) = (Arc::clone(&self.files), Arc::clone(&self.retained_wal));
+        let files = Arc::clone(&self.files);
+        let retained_wal = Arc::clone(&self.retained_wal);
         Self {
             files,
             retained_wal,
@@ -159,7 +160,9 @@ impl<F: Directory> SortedSegments<F> {
         log: &ColdLogId,
         predicate: impl Fn(&LogSummary) -> bool,
     ) -> Result<(usize, Offset), ReadError> {
-        let (mut low, mut high, mut offset) = (0, self.segments.len(), log.start_offset);
+        let mut low = 0;
+        let mut high = self.segments.len();
+        let mut offset = log.start_offset;
         while low < high {
             let middle = low.midpoint(high);
             let probe = (middle..high)
@@ -168,7 +171,8 @@ impl<F: Directory> SortedSegments<F> {
             match probe.transpose()? {
                 Some((index, None)) => low = index + 1,
                 Some((index, Some(row))) if !predicate(&row.summary) => {
-                    (low, offset) = (index + 1, offset.max(row.summary.next_offset));
+                    low = index + 1;
+                    offset = offset.max(row.summary.next_offset);
                 }
                 _ => high = middle,
             }
@@ -290,7 +294,8 @@ impl<F: Directory> ColdStorage for SortedSegments<F> {
     fn max_time_ms(&self, log: &ColdLogId) -> Result<u64, ReadError> {
         let (first, mut from) =
             self.first_segment_matching(log, |summary| summary.next_offset > log.start_offset)?;
-        let (mut segments, mut max_time_ms) = (self.segments[first..].iter(), 0);
+        let mut segments = self.segments[first..].iter();
+        let mut max_time_ms = 0;
         while let Some((reader, row)) = self.open_next(&mut segments, log, from)? {
             max_time_ms = max_time_ms.max(reader.max_time_ms(&row, from)?);
             from = from.max(row.summary.next_offset);
@@ -350,7 +355,8 @@ mod tests {
 
     #[test]
     fn read_that_is_truncated_within_its_first_payload_is_empty() {
-        let (mut chunk, mut payloads) = (Chunk::new(0, 0), LocatedPayloads::default());
+        let mut chunk = Chunk::new(0, 0);
+        let mut payloads = LocatedPayloads::default();
         chunk.push(b"placeholder", None, 2, 0);
         push_chunk(chunk, 0, &mut LogBudget::unlimited(), &mut payloads);
         let mut payloads = payloads.read_all().unwrap();
@@ -361,7 +367,8 @@ mod tests {
     #[test]
     fn small_read_does_not_keep_its_chunk_in_memory() {
         for max_bytes in [100, 9_000] {
-            let (mut chunk, mut payloads) = (Chunk::new(0, 0), LocatedPayloads::default());
+            let mut chunk = Chunk::new(0, 0);
+            let mut payloads = LocatedPayloads::default();
             (0..100).for_each(|number| chunk.push(&[number; 100], None, 1, 0));
             let next = push_chunk(chunk, 7, &mut LogBudget::strict(max_bytes, 0), &mut payloads);
             assert_eq!(next, 7 + max_bytes / 100);

@@ -245,7 +245,8 @@ impl State {
             return Outcome::OffsetsExhausted;
         };
         if let Some((_, log)) = self.logs.get_by_slot(slot) {
-            let (id, time_ms) = (log.id, self.time_ms);
+            let id = log.id;
+            let time_ms = self.time_ms;
             self.logs.track_conditional_append(id, offset, payload);
             self.update_producer((id, producer.id), |producer_state| {
                 producer_state.track_append(producer, count, offset, time_ms);

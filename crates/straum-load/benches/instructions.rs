@@ -134,7 +134,8 @@ fn poll_body(offset: u32) -> String {
 /// Builds a mixed workload. Every 20 requests contain 10 sends, 8 tail polls of two keys, one
 /// offset commit and one committed-offset lookup.
 fn mixed_body(number: u32) -> String {
-    let (round, key) = (number / 20, number % 10);
+    let round = number / 20;
+    let key = number % 10;
     match number % 20 {
         0..10 => send_body(number),
         10..18 => format!(r#""type":"poll","offsets":{{"k{key}":{round},"k9":{round}}}"#),

@@ -92,7 +92,8 @@ fn run_mode(options: &MaelstromOptions, mode: Mode, specs: &[NodeSpec]) -> Resul
                 Mode::Window => window::run_window(options, spec),
                 Mode::Ping => ping::run_ping(options, spec),
             }?;
-            let (mode, role) = (mode.name(), spec.role.name());
+            let mode = mode.name();
+            let role = spec.role.name();
             let summary =
                 metrics.iter().map(|(name, value)| format!("  {name} {}", format_value(*value)));
             let summary: String = summary.collect();

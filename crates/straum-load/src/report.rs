@@ -59,8 +59,8 @@ impl ModeResults {
         };
         let metrics = self.node.first().into_iter().flatten();
         let row = |&(metric, _): &Metric| {
-            let (node, baseline) =
-                (median_across(&self.node, metric)?, median_across(&self.baseline, metric)?);
+            let node = median_across(&self.node, metric)?;
+            let baseline = median_across(&self.baseline, metric)?;
             Some(ReportRow {
                 mode,
                 metric,
@@ -133,7 +133,8 @@ mod tests {
         let runs = |values: &[f64]| {
             values.iter().map(|value| vec![("rate_per_s", value * 1e6), ("b", *value)]).collect()
         };
-        let (node, baseline) = (runs(&[3.0, 1.0, 2.0]), runs(&[4.0, 9.0, 4.0]));
+        let node = runs(&[3.0, 1.0, 2.0]);
+        let baseline = runs(&[4.0, 9.0, 4.0]);
         ModeResults { node, reference: runs(reference), baseline }.to_rows(Mode::Flood)
     }
 

@@ -77,7 +77,8 @@ impl UsageMeter {
 
     /// Returns the usage of a process that is still running.
     pub(crate) fn current_usage(&self) -> Result<ResourceUsage> {
-        let (elapsed, peak_kib) = (self.elapsed(), self.stats.peak_kib());
+        let elapsed = self.elapsed();
+        let peak_kib = self.stats.peak_kib();
         self.final_usage(elapsed, peak_kib)
     }
 

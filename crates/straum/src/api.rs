@@ -346,7 +346,9 @@ async fn start_request(
         |key, version| find_api(key).is_some_and(|api| version >= api.first_flexible_version);
     let header = schema::parse_header(frame, is_flexible)
         .map_err(|error| CloseConnection(format!("malformed request header: {error}")))?;
-    let (key, version, api) = (header.key, header.version, find_api(header.key));
+    let key = header.key;
+    let version = header.version;
+    let api = find_api(header.key);
     if !session.allows_api(key) {
         let reason = if session.must_be_broker {
             "without a client certificate: set ssl.keystore.location on the client. A client also \

@@ -76,7 +76,8 @@ fn to_field(value: impl Display) -> String {
 /// Formats items as a comma-separated list that fits in `details`. Each item is truncated, so that
 /// it cannot displace the others. If they are too many, the list ends with "and N more".
 pub fn list(items: impl IntoIterator<Item: Display>) -> String {
-    let (mut list, mut items) = (String::new(), items.into_iter());
+    let mut list = String::new();
+    let mut items = items.into_iter();
     while list.len() < MAX_DETAILS_BYTES - 2 * MAX_ITEM_BYTES
         && let Some(item) = items.next()
     {
@@ -309,8 +310,8 @@ impl RateLimiter {
             self.untracked_events += 1;
             return false;
         }
-        let (client, hash) =
-            (self.clients.entry(actor.clone()).or_default(), self.hasher.hash_one(event));
+        let client = self.clients.entry(actor.clone()).or_default();
+        let hash = self.hasher.hash_one(event);
         let (max_repeats, max_events) = limit.max_repeats_and_events();
         let total = client.totals.entry(limit).or_default();
         let is_admitted = *total < max_events

@@ -262,7 +262,8 @@ impl Broker {
             None => broker.options.configs.clone(),
         };
         if broker.image.cluster_id().is_some() && *previous != options {
-            let (previous, new) = (to_json(previous), to_json(&options));
+            let previous = to_json(previous);
+            let new = to_json(&options);
             tracing::info!(%previous, %new, "broker config options have changed");
             let mut batch = WriteBatch::from(set_register(STATIC_BROKER_CONFIGS, new.as_bytes()));
             batch.allow_reserve(); // A lower retention may be what empties a full disk.
@@ -303,7 +304,8 @@ impl Broker {
         now: Now,
     ) -> Result<Self, UnreadableRegister> {
         let address = BrokerAddress { id: options.node_id, ..address };
-        let (process, versions) = (options.process.clone(), options.cluster_versions);
+        let process = options.process.clone();
+        let versions = options.cluster_versions;
         let membership = Membership::new(address, process, versions, journal.engine(), now);
         Self::new(
             JournalBackend::Cluster(Box::new(ClusterState::new(journal, membership))),
@@ -717,7 +719,8 @@ impl Broker {
     /// Creates a topic with one partition and the default configs. Returns its log's name.
     pub(crate) fn create_topic(&mut self, name: &str) -> String {
         use crate::metadata::{configs::TopicConfigs, topics};
-        let (mut batch, id) = (WriteBatch::default(), Uuid::new_v4());
+        let mut batch = WriteBatch::default();
+        let id = Uuid::new_v4();
         topics::push_upsert_command(
             &mut batch,
             name,
@@ -736,7 +739,8 @@ impl Broker {
 
     /// Runs a whole sweep, and returns the number of its jobs.
     pub(crate) fn expire_offsets(&mut self) -> usize {
-        let (mut sweep, mut jobs) = (Some(offset_expiry::ExpirySweep::default()), 0);
+        let mut sweep = Some(offset_expiry::ExpirySweep::default());
+        let mut jobs = 0;
         while let Some(rest) = sweep.take() {
             self.run_in_coordinator(|context| sweep = rest.step(context).0);
             jobs += 1;

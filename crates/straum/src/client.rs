@@ -321,7 +321,8 @@ impl Client {
         F: Future<Output = Result<Results<K, V>>>,
     {
         let mut pending: Vec<_> = BTreeSet::from_iter(keys).into_iter().collect();
-        let (mut results, mut backoff) = (Results::new(), self.backoff());
+        let mut results = Results::new();
+        let mut backoff = self.backoff();
         while !pending.is_empty() {
             let mut by_broker = BTreeMap::<_, Vec<_>>::new();
             let mut retried = Vec::new();
@@ -420,7 +421,8 @@ impl Routed for TopicPartition {
 
 impl Routed for String {
     async fn locate(client: &Client, groups: Vec<Self>) -> Results<Self, Endpoint> {
-        let (mut located, mut uncached) = (Results::new(), Vec::new());
+        let mut located = Results::new();
+        let mut uncached = Vec::new();
         for group in groups {
             let cached = client.state().coordinators.get(&group).cloned();
             uncached.extend(cached.is_none().then(|| group.clone()));

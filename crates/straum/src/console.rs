@@ -243,7 +243,8 @@ impl ConsoleState {
         body: Bytes,
         is_acting: &IsActing,
     ) -> Result<Response> {
-        let (is_query, is_action) = (QUERIES.contains(&&*endpoint), is_action(&endpoint));
+        let is_query = QUERIES.contains(&&*endpoint);
+        let is_action = is_action(&endpoint);
         let turns = if is_query { &self.query_turns } else { &self.other_turns };
         let user = self.sessions.find(&cookie, &self.server.broker.image());
         let turn = turns.take(user.as_deref().unwrap_or(&admitted.client.host)).await;
@@ -282,7 +283,8 @@ impl ConsoleState {
         } else {
             broker.read_barrier().await? // Another broker may have just deleted the user.
         };
-        let (user, mut identity) = (self.sessions.find(cookie, &image), admitted.client);
+        let user = self.sessions.find(cookie, &image);
+        let mut identity = admitted.client;
         match &user {
             Some(user) => identity.principal = StrBytes::from_string(format!("User:{user}")),
             // A tab whose session has ended must not go on to act anonymously.
@@ -297,7 +299,8 @@ impl ConsoleState {
         if is_stale && !["about", "listeners", "cluster"].contains(&endpoint) {
             return Err(ConsoleError::unavailable(STALE_MESSAGE));
         }
-        let (server, outages) = (Arc::clone(&self.server), Arc::clone(&self.outages));
+        let server = Arc::clone(&self.server);
+        let outages = Arc::clone(&self.outages);
         let own_id = broker.read_local(Broker::node_id).await?;
         let user_id = user.as_ref().and_then(|user| image.users().user_id(user));
         let caller =
@@ -345,7 +348,8 @@ impl ConsoleState {
 /// Returns the signed-in user, and the facts that decide which controls the page offers.
 fn describe_user(caller: &Caller, user: Option<&str>) -> Value {
     use Operation::{Alter, AlterConfigs, Describe, DescribeConfigs};
-    let (image, identity) = (caller.server().broker.image(), &caller.connector.identity);
+    let image = caller.server().broker.image();
+    let identity = &caller.connector.identity;
     let allowed = [Describe, DescribeConfigs, Alter, AlterConfigs].into_iter();
     let allowed = allowed.filter(|operation| caller.may(*operation, Resource::Cluster));
     json!({

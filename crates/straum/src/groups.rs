@@ -366,7 +366,8 @@ impl Groups {
         let needs_id = request.member_id.is_empty();
         let id = if needs_id { self.new_member_id(&client.id) } else { request.member_id.clone() };
         self.update_or_create(&request.group_id, client.tenant(), now, |group, allowance| {
-            let (context, now_ms) = ((image, allowance), now.elapsed_ms);
+            let context = (image, allowance);
+            let now_ms = now.elapsed_ms;
             let response = match group {
                 AnyGroup::Consumer(group) => group.heartbeat(request, &id, client, context, now_ms),
                 AnyGroup::Share(_) => Err((ResponseError::GroupIdNotFound, "")),
@@ -407,7 +408,8 @@ impl Groups {
         let may_create =
             request.member_epoch == share::JOIN_EPOCH && self.get(&request.group_id).is_none();
         self.update_or_create(&request.group_id, client.tenant(), now, |group, allowance| {
-            let (context, now_ms) = ((image, allowance), now.elapsed_ms);
+            let context = (image, allowance);
+            let now_ms = now.elapsed_ms;
             match group {
                 AnyGroup::Share(group) => group.heartbeat(request, client, context, now_ms),
                 _ if may_create => {

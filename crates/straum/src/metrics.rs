@@ -420,7 +420,8 @@ impl Metrics {
 
     /// Counts a response that contains an error.
     pub fn record_error(&self, api_key: i16, error: ResponseError) {
-        let (request, error) = (ApiNameLabel(api_key), ErrorNameLabel(error.code()));
+        let request = ApiNameLabel(api_key);
+        let error = ErrorNameLabel(error.code());
         self.0.errors.get_or_create(&[("error", error)]).inc();
         self.0.request_errors.get_or_create(&RequestErrorLabels { request, error }).inc();
     }
@@ -472,7 +473,8 @@ impl Metrics {
         time: Duration,
     ) {
         let Instruments { throttled_requests, throttle_seconds, throttled_clients, .. } = &*self.0;
-        let (user, client_id) = (to_label_value(user), to_label_value(client_id));
+        let user = to_label_value(user);
+        let client_id = to_label_value(client_id);
         let labels = ThrottleLabels { quota, user, client_id };
         if throttled_requests.get(&labels).is_none()
             && throttled_clients

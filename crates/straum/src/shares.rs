@@ -86,7 +86,8 @@ async fn expire_locks(
     metrics: &Metrics,
     archiving: watch::Sender<Arc<[SharePartitionName]>>,
 ) -> Result<(), BrokerError> {
-    let (mut ticks, mut sweep) = (interval(SWEEP_INTERVAL), Sweep::default());
+    let mut ticks = interval(SWEEP_INTERVAL);
+    let mut sweep = Sweep::default();
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
@@ -146,9 +147,12 @@ struct Sweep {
 
 impl Sweep {
     fn visit_slice(mut self, broker: &Broker) -> Self {
-        let (engine, image, now_ms) = (broker.engine(), broker.image(), broker.steady_time_ms());
+        let engine = broker.engine();
+        let image = broker.image();
+        let now_ms = broker.steady_time_ms();
         self.clock.sample(now_ms, engine.last_version());
-        let ((group, log), mut cost) = (self.next.take().unwrap_or_default(), 0);
+        let (group, log) = self.next.take().unwrap_or_default();
+        let mut cost = 0;
         for (group, log, share) in engine.active_share_partitions_from(&group, &log) {
             if cost >= MAX_SLICE_COST {
                 self.next = Some((group.into(), log.into()));
@@ -161,7 +165,8 @@ impl Sweep {
             cost += share.run_count();
             let settings = image.group_settings(group).share;
             let locks = self.clock.expired(now_ms, settings.lock_duration_ms);
-            let (rules, mut buffer) = (delivery_rules(&settings), Vec::new());
+            let rules = delivery_rules(&settings);
+            let mut buffer = Vec::new();
             let mut write = |event, action| {
                 let mut batch =
                     WriteBatch::from(Command::Share(ShareCommand { group, log, action }));

@@ -293,7 +293,8 @@ impl Store {
     ) -> Result<(), ReadError> {
         let failed =
             |error: Error| ReadError::Io { file: location.object_key(), error: error.into() };
-        let (path, _in_runtime) = (self.object_key(location), self.runtime.enter());
+        let path = self.object_key(location);
+        let _in_runtime = self.runtime.enter();
         let upload = self.runtime.block_on(self.inner.put_multipart(&path)).map_err(failed)?;
         let mut upload = WriteMultipart::new_with_chunk_size(upload, PART_BYTES);
         let mut put_all = || {
@@ -399,7 +400,8 @@ impl BlockingObjectStore for Store {
         while first < end && !range.is_empty() {
             let blocks = first..end.min((first + 1).next_multiple_of(BLOCKS_PER_PREFETCH));
             first = blocks.end;
-            let (cache, store) = (self.cache.clone(), Arc::clone(&self.inner));
+            let cache = self.cache.clone();
+            let store = Arc::clone(&self.inner);
             let path = self.object_key(location);
             self.runtime.spawn(async move { cache.load(&store, location, &path, blocks).await });
         }

@@ -69,7 +69,8 @@ impl TestBroker {
         // An async test must not block on another runtime, but it may join a thread.
         let thread = thread::Builder::new().name("test broker".into()).spawn(move || {
             runtime.spawn(retention::run_retention(server.broker.clone()));
-            let (broker, metrics) = (server.broker.clone(), server.metrics.clone());
+            let broker = server.broker.clone();
+            let metrics = server.metrics.clone();
             runtime.spawn(compaction::run_compactor(broker, metrics, env::temp_dir()));
             runtime.spawn(producers::run_expiration(server.broker.clone(), server.metrics.clone()));
             runtime.spawn(transactions::enforce_timeouts(server.broker.clone()));

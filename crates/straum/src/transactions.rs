@@ -115,7 +115,8 @@ impl ConnectionTransactions {
     /// transaction of an epoch needs no proof, since requests for earlier ones are fenced.
     pub fn number_for_end_txn(&self, engine: &Engine, transactional_id: &str) -> u64 {
         let Some(state) = engine.transaction(transactional_id) else { return NO_TRANSACTION };
-        let (number, is_open) = (state.number_for_end_request(), state.started_at_ms.is_some());
+        let number = state.number_for_end_request();
+        let is_open = state.started_at_ms.is_some();
         let is_first = is_open && state.was_committed.is_none();
         self.update(transactional_id, |seen| {
             let is_known = mem::replace(&mut seen.endable, number) == number || is_first;
@@ -229,7 +230,8 @@ pub fn build_forced_abort(
     producer: ProducerEpoch,
     logs: &[Box<str>],
 ) -> Option<WriteBatch> {
-    let (engine, mut batch) = (broker.engine(), WriteBatch::default());
+    let engine = broker.engine();
+    let mut batch = WriteBatch::default();
     let id = engine.transactional_id(producer.id);
     let Some((id, state)) = id.and_then(|id| Some((id, engine.transaction(id)?))) else {
         return Some(batch);
@@ -260,7 +262,8 @@ pub async fn enforce_timeouts(broker: BrokerHandle) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let (mut next, mut proposals) = (Some(String::new()), Vec::new());
+        let mut next = Some(String::new());
+        let mut proposals = Vec::new();
         while let Some(first) = next {
             let slice = broker.read_local(move |broker| {
                 build_timeout_aborts(broker.engine(), broker.now(), &first, |id| {
@@ -301,7 +304,8 @@ pub fn build_timeout_aborts(
         let has_grace = coordinated_ms < FAILOVER_GRACE_MS && age_ms < timeout_ms + MAX_OVERDUE_MS;
         !has_grace && (age_ms >= timeout_ms || coordinated_ms >= timeout_ms)
     };
-    let (mut batch, mut cost) = (WriteBatch::default(), 0);
+    let mut batch = WriteBatch::default();
+    let mut cost = 0;
     for (id, open) in engine.open_transactions_from(first) {
         if cost >= MAX_SLICE_COST {
             return (batch, Some(id.to_owned()));

@@ -48,7 +48,8 @@ impl LinKvClient {
         bytes: &[u8],
         out: &mut Vec<u8>,
     ) {
-        let (key, value) = (storage_key(location), encode_base64(bytes));
+        let key = storage_key(location);
+        let value = encode_base64(bytes);
         // Stored values are never empty, so the comparison never matches and nothing is
         // overwritten.
         let fields = format!(

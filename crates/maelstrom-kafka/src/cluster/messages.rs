@@ -85,7 +85,8 @@ impl ServerMessage {
 /// Appends a message to a peer. `src` and `dest` are JSON strings.
 pub(super) fn write_to_peer(src: &str, dest: &str, bytes: &[u8], out: &mut Vec<u8>) {
     // The type is only there to make network traces readable.
-    let (kind, text) = (peer_message_type(bytes).unwrap_or("other"), encode_base64(bytes));
+    let kind = peer_message_type(bytes).unwrap_or("other");
+    let text = encode_base64(bytes);
     // Writing to a `Vec` cannot fail.
     writeln!(
         out,

@@ -82,7 +82,8 @@ impl LineParser {
             };
             let (value, rest) = rest.scan_value()?;
             fields.set(*field, value);
-            (text, branches) = (rest, next);
+            text = rest;
+            branches = next;
         }
     }
 

@@ -181,7 +181,8 @@ fn foreign_value_in_store_is_fatal() {
         let init = json!({"type":"init","node_id":"n1","node_ids":["n0","n1"],"msg_id":1});
         let mut requests = harness.client_request("c0", init).split_off(1);
         while let Some(request) = requests.pop() {
-            let (key, id) = (request["body"]["key"].as_str().unwrap(), &request["body"]["msg_id"]);
+            let key = request["body"]["key"].as_str().unwrap();
+            let id = &request["body"]["msg_id"];
             let reply = if key.starts_with("straum/run") {
                 json!({"type":"error","code":20,"in_reply_to":id})
             } else {

@@ -81,7 +81,8 @@ fn send_takes_few_round_trips_at_high_latency() {
 /// replies, and at most one request in a thousand takes more than five seconds.
 #[test]
 fn partitions_only_add_latency() {
-    let (mut timeouts, mut total) = (0, 0);
+    let mut timeouts = 0;
+    let mut total = 0;
     for seed in seeds_to_run(20) {
         let mut settings = default_settings(seed);
         settings.node_count = 5;

@@ -27,7 +27,8 @@ fn report_protocol_violations(history: &History, findings: &mut AnomalyCollector
     for violation in &history.violations {
         let at_ns = violation.at_ns;
         findings.add_at(violation.rule.into(), at_ns, || {
-            let (node, number) = (violation.node, violation.line_number);
+            let node = violation.node;
+            let number = violation.line_number;
             let text = format!("n{node}, line {number}: {}: {}", violation.text, violation.line);
             Anomaly { text, key: None, at_ns, evidence: Vec::new() }
         });
@@ -96,8 +97,8 @@ fn check_stuck_requests(history: &History, findings: &mut AnomalyCollector<'_>) 
         let waited_ns = operation.completed_ns.saturating_sub(healed_ns.max(operation.invoked_ns));
         if waited_ns >= STUCK_THRESHOLD {
             findings.add(AnomalyKind::Stuck, None, &[index], || {
-                let (op_label, outcome) =
-                    (HistoryLabels(history).format_operation(index), format_outcome(&operation.outcome));
+                let op_label = HistoryLabels(history).format_operation(index);
+                let outcome = format_outcome(&operation.outcome);
                 let whole_seconds = waited_ns / SECOND;
                 format!("{kind} was blocked for {whole_seconds} s with no fault active ({op_label}): {outcome}")
             });
@@ -124,7 +125,8 @@ fn check_availability(history: &History, required: f64, findings: &mut AnomalyCo
         operations.filter(|(_, operation)| request_name(operation).is_some())
     };
     let unsuccessful = || requests().filter(|(_, operation)| operation.outcome != Outcome::Ok);
-    let (total, failed) = (requests().count(), unsuccessful().count());
+    let total = requests().count();
+    let failed = unsuccessful().count();
     if total == 0 || (total - failed) as f64 / total as f64 >= required {
         return;
     }

@@ -65,7 +65,8 @@ fn check_phantom_commits<'h>(history: &'h History, findings: &mut AnomalyCollect
             let first = commit_times[key as usize].get(&offset);
             if first.is_none_or(|&invoked_ns| invoked_ns > operation.completed_ns) {
                 findings.add(AnomalyKind::PhantomCommit, Some(key), &[index], || {
-                    let (key, op_label) = (labels.format_key(key), labels.format_operation(index));
+                    let key = labels.format_key(key);
+                    let op_label = labels.format_operation(index);
                     format!(
                         "{key}: offset {offset} was returned as committed ({op_label}) before any client \
                          tried to commit it"
@@ -181,9 +182,10 @@ impl HighestCommits {
                     Action::Commit { .. } => "acknowledged to the same client",
                     _ => "fetched by the same client",
                 };
-                let (labels, returned) =
-                    (HistoryLabels(history), format_committed_offset(returned));
-                let (key, op_label) = (labels.format_key(key), labels.format_operation(fetch));
+                let labels = HistoryLabels(history);
+                let returned = format_committed_offset(returned);
+                let key = labels.format_key(key);
+                let op_label = labels.format_operation(fetch);
                 format!(
                     "{key}: offset {offset} was committed ({source}, op {operation}), but a later \
                      offset fetch returned {returned} ({op_label})"
@@ -203,8 +205,10 @@ fn check_lost_commits<'h>(history: &'h History, findings: &mut AnomalyCollector<
                 continue;
             };
             findings.add(AnomalyKind::LostCommit, Some(key), &[commit.operation, fetch.index], || {
-                let (key, op_label) = (labels.format_key(key), labels.format_operation(commit.operation));
-                let (offset, returned) = (commit.offset, format_committed_offset(returned));
+                let key = labels.format_key(key);
+                let op_label = labels.format_operation(commit.operation);
+                let offset = commit.offset;
+                let returned = format_committed_offset(returned);
                 format!(
                     "{key}: the commit of offset {offset} was acknowledged ({op_label}), but the final \
                      offset fetch returned {returned} ({})",

@@ -24,8 +24,8 @@ pub(super) fn check<'h>(history: &'h History, findings: &mut AnomalyCollector<'h
         let own_index =
             prior_assigns.iter().rposition(|&assign| operations[assign].process == commit.process);
         let Some(own_index) = own_index else { continue };
-        let (own_assign, later_assigns) =
-            (prior_assigns[own_index], &prior_assigns[own_index + 1..]);
+        let own_assign = prior_assigns[own_index];
+        let later_assigns = &prior_assigns[own_index + 1..];
         if commit.uses_member_epoch {
             check_commit_after_reassignment(
                 history,

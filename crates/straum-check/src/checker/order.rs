@@ -107,9 +107,11 @@ impl<'h> OrderChecker<'_, 'h> {
             return;
         };
         if offset <= before.offset {
-            let (earlier, before) = (before.offset, before.operation);
+            let earlier = before.offset;
+            let before = before.operation;
             findings.add(AnomalyKind::NonmonotonicSend, Some(key), &[before, index], || {
-                let (key, op_label) = (self.labels.format_key(key), self.labels.format_operation(index));
+                let key = self.labels.format_key(key);
+                let op_label = self.labels.format_operation(index);
                 format!(
                     "{key}: a send got offset {offset} ({op_label}), but an earlier send by the same \
                      client got offset {earlier} (op {before})"
@@ -152,10 +154,11 @@ impl<'h> OrderChecker<'_, 'h> {
         // The previous poll is evidence for the client's position only if the client has not moved
         // since.
         let before = before.filter(|_| after_last == Some(expected)).map(|before| before.operation);
-        let (key, index) = (returned.key, returned.index);
+        let key = returned.key;
+        let index = returned.index;
         let describe_start = || {
-            let (key, op_label) =
-                (self.labels.format_key(key), self.labels.format_operation(index));
+            let key = self.labels.format_key(key);
+            let op_label = self.labels.format_operation(index);
             let after =
                 before.map_or_else(String::new, |before| format!(" (following op {before})"));
             format!(
@@ -181,10 +184,11 @@ impl<'h> OrderChecker<'_, 'h> {
         next: Offset,
         findings: &mut AnomalyCollector<'h>,
     ) {
-        let (key, index) = (returned.key, returned.index);
+        let key = returned.key;
+        let index = returned.index;
         let describe_pair = || {
-            let (key, op_label) =
-                (self.labels.format_key(key), self.labels.format_operation(index));
+            let key = self.labels.format_key(key);
+            let op_label = self.labels.format_operation(index);
             format!(
                 "{key}: in a poll response, offset {previous} is followed by offset {next} ({op_label})"
             )

@@ -43,7 +43,8 @@ pub(super) fn check<'h>(
     let mut events_by_key = collect_events(history);
     for &key in &drained {
         let stored = logs[key as usize].placements.iter().filter_map(|placement| {
-            let (offset, operation) = (placement.offset, placement.poll?);
+            let offset = placement.offset;
+            let operation = placement.poll?;
             Some(Event { offset, operation, kind: EventKind::Stored })
         });
         events_by_key.entry(key).or_default().extend(stored);
@@ -77,7 +78,8 @@ fn check_lag(
             if lag != 0 && logs[key as usize].end > 0 {
                 findings.add(AnomalyKind::ShareStuck, Some(key), &[index], || {
                     let labels = HistoryLabels(history);
-                    let (key, op_label) = (labels.format_key(key), labels.format_operation(index));
+                    let key = labels.format_key(key);
+                    let op_label = labels.format_operation(index);
                     format!("{key}: the lag was still {lag} after the drain ({op_label})")
                 });
             } else if history.finished {
@@ -275,7 +277,8 @@ impl<'h> Record<'_, 'h> {
     ) {
         findings.add(kind, Some(self.key), evidence, || {
             let labels = HistoryLabels(self.history);
-            let (key, offset) = (labels.format_key(self.key), self.events[0].offset);
+            let key = labels.format_key(self.key);
+            let offset = self.events[0].offset;
             let operations = evidence.iter().map(|index| labels.format_operation(*index));
             format!("{key}: offset {offset} {text} ({})", operations.collect::<Vec<_>>().join("; "))
         });

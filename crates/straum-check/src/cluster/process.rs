@@ -130,7 +130,8 @@ impl ProcessCluster {
 
     /// Returns the pipes to wait on and their `poll(2)` descriptors, in the same order.
     fn poll_set(&self) -> (Vec<(usize, StdioPipe)>, Vec<PollFd<'_>>) {
-        let (mut pipes, mut fds) = (Vec::new(), Vec::new());
+        let mut pipes = Vec::new();
+        let mut fds = Vec::new();
         for (node, slot) in self.slots.iter().enumerate() {
             let Some(process) = &slot.process else { continue };
             if let Some(stdin) = process.stdin.blocked_pipe() {

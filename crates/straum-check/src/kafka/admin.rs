@@ -166,14 +166,12 @@ impl<'r> AdminClient<'r> {
 
     /// Sends a request and returns its error code. For a read, stores the result in `request`.
     fn call(&self, request: &mut AdminRequest) -> Result<ErrorCode, RequestError> {
-        let (mut client, topic, timeout_ms) = (
-            Client::for_broker(
-                self.run,
-                self.broker.unwrap_or_else(|| self.run.next_broker_address()),
-            ),
-            self.topic,
-            admin_timeout_ms(),
+        let mut client = Client::for_broker(
+            self.run,
+            self.broker.unwrap_or_else(|| self.run.next_broker_address()),
         );
+        let topic = self.topic;
+        let timeout_ms = admin_timeout_ms();
         match request {
             AdminRequest::CreateTopic { partitions } => {
                 let shape = (*partitions, self.run.replication_factor());

@@ -343,7 +343,8 @@ impl<'r> Client<'r> {
         requested: &[(TopicPartition, Offset)],
         response: PartitionResults<(Vec<u8>, Vec<AbortedTransaction>)>,
     ) -> (PollResult, Vec<RejectedFetch>) {
-        let (mut polled, mut rejected) = (PollResult::default(), Vec::new());
+        let mut polled = PollResult::default();
+        let mut rejected = Vec::new();
         for (partition, (code, (batches, aborted))) in response {
             let index = requested.iter().position(|(candidate, _)| *candidate == partition);
             let Some(&(key, position)) = index.and_then(|index| from.get(index)) else {

@@ -59,7 +59,8 @@ pub(super) fn encode_record(writer: ByteWriter, number: u64) -> ByteWriter {
 /// Fails if the record is truncated.
 pub(super) fn decode_record(record: &ByteReader<'_>) -> Result<Message, DecodeError> {
     let mut reader = record.clone();
-    let (key, value) = (reader.nullable_varint_bytes()?, reader.nullable_varint_bytes()?);
+    let key = reader.nullable_varint_bytes()?;
+    let value = reader.nullable_varint_bytes()?;
     let mut number = value;
     for _ in 0..reader.varint()? {
         reader.nullable_varint_bytes()?;

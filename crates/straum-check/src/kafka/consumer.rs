@@ -71,7 +71,8 @@ pub(super) fn consume_compacted(run: &SharedRunState, seed: u64) {
     let keys: Vec<_> =
         run.topics.all_keys().into_iter().filter(|key| run.topics.is_compacted(*key)).collect();
     while let Some(key) = rng.choice(&keys).filter(|_| !run.is_workload_over()) {
-        let (end, mut count) = (run.known_end_offset(*key), 1);
+        let end = run.known_end_offset(*key);
+        let mut count = 1;
         let mut position = [(*key, 0)];
         while position[0].1 < end {
             let polled = client.poll(caller, &position);

@@ -122,7 +122,8 @@ impl LoopDisk {
     /// Starts stalling the disk briefly at random intervals.
     pub(crate) fn start_stalls(&mut self, mut rng: Rng) -> io::Result<()> {
         if self.stall_thread.is_none() {
-            let (data, lock) = (self.data_dir(), Arc::clone(&self.lock));
+            let data = self.data_dir();
+            let lock = Arc::clone(&self.lock);
             freeze_file_system(&data, &lock, 0)?;
             let (stop, stopped) = mpsc::channel();
             let work = move || stall_until_stopped(&data, &lock, &stopped, &mut rng);
@@ -184,7 +185,8 @@ impl Drop for StallThread {
 }
 
 fn allocate_free_space(ballast: &File) -> io::Result<()> {
-    let (mut allocated_bytes, mut chunk_bytes) = (0, SIZE_BYTES);
+    let mut allocated_bytes = 0;
+    let mut chunk_bytes = SIZE_BYTES;
     while chunk_bytes >= BLOCK_BYTES {
         match fallocate(ballast, FallocateFlags::empty(), allocated_bytes, chunk_bytes) {
             Ok(()) => allocated_bytes += chunk_bytes,
@@ -260,7 +262,8 @@ mod tests {
     #[test]
     fn power_failure_loses_only_unsynced_data() {
         let Some((mut disk, dir)) = create_disk("power") else { return };
-        let (synced, unsynced) = (disk.data_dir().join("synced"), disk.data_dir().join("unsynced"));
+        let synced = disk.data_dir().join("synced");
+        let unsynced = disk.data_dir().join("unsynced");
         for round in 1..=30 {
             let mut file = File::options().create(true).append(true).open(&synced).unwrap();
             file.write_all(b"kept").unwrap();

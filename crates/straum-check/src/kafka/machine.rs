@@ -198,7 +198,8 @@ impl BrokerMachine {
     /// Fails if the broker exits or does not respond in time, or if the wait is canceled.
     pub fn wait_until_ready(&mut self, mut is_canceled: impl FnMut() -> bool) -> io::Result<()> {
         // Time during which the checker itself is paused does not count toward the timeout.
-        let (mut waited, mut last) = (Duration::ZERO, Instant::now());
+        let mut waited = Duration::ZERO;
+        let mut last = Instant::now();
         while !self.is_ready() {
             if let Some(status) = self.poll_unexpected_exit()? {
                 return Err(io::Error::other(format!("broker exited unexpectedly: {status}")));

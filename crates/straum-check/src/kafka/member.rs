@@ -164,8 +164,8 @@ impl<'r> GroupMember<'r> {
                     self.positions = committed.iter().map(start).collect();
                     let committed = committed.into_iter().filter(|(_, next)| *next >= 0);
                     let committed = committed.map(|(key, next)| (key, next - 1)).collect();
-                    let (generation, positions) =
-                        (self.operation_context().generation, self.positions.clone());
+                    let generation = self.operation_context().generation;
+                    let positions = self.positions.clone();
                     return run.record_outcome(index, Outcome::Ok, |operation| {
                         operation.generation = generation;
                         operation.action = action(keys, committed, positions);

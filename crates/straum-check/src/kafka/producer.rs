@@ -200,7 +200,9 @@ impl<'r> IdempotentProducer<'r> {
             batch::encode(sequence, unix_time_ms(), &values, self.run.topics.is_compacted(key));
         let timeout_ms = i32::try_from(RESPONSE_TIMEOUT.as_millis()).unwrap_or(i32::MAX);
         let request = requests::produce(&self.run.topics.partition(key), &records, timeout_ms);
-        let (operations, is_in_flight, may_be_appended) = (Vec::new(), false, false);
+        let operations = Vec::new();
+        let is_in_flight = false;
+        let may_be_appended = false;
         PendingBatch {
             key,
             request,
@@ -224,7 +226,8 @@ impl<'r> IdempotentProducer<'r> {
         };
         let leader = self.leader_of(oldest.key);
         if self.leader != leader {
-            (self.leader, self.connection) = (leader, None);
+            self.leader = leader;
+            self.connection = None;
         }
     }
 
@@ -347,7 +350,8 @@ impl<'r> IdempotentProducer<'r> {
         self.connection = None;
         self.in_flight.clear();
         for batch in self.batches.iter_mut().filter(|batch| batch.is_in_flight) {
-            (batch.is_in_flight, batch.may_be_appended) = (false, true);
+            batch.is_in_flight = false;
+            batch.may_be_appended = true;
             self.single_flight_logs.insert(batch.key);
         }
     }

@@ -70,7 +70,8 @@ impl FaultProxy {
     pub(crate) fn new(broker: SocketAddr, seed: u64) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let address = listener.local_addr()?;
-        let (state, changed) = (Mutex::default(), Condvar::new());
+        let state = Mutex::default();
+        let changed = Condvar::new();
         let shared = Arc::new(ProxyInner { broker, seed, state, changed });
         let for_thread = Arc::clone(&shared);
         let acceptor = thread::Builder::new().spawn(move || accept_loop(&listener, &for_thread))?;

@@ -27,7 +27,8 @@ pub(super) fn require_support(run: &SharedRunState) -> io::Result<()> {
 /// Sets and removes the quotas of all clients until the workload ends. `interval` is the mean
 /// duration of both states.
 pub(super) fn run_rounds(run: &SharedRunState, interval: Nanos, seed: u64) {
-    let (mut rng, kind) = (Rng::with_seed(seed), BrokerFaultKind::Quota);
+    let mut rng = Rng::with_seed(seed);
+    let kind = BrokerFaultKind::Quota;
     let alter = |rates| {
         let request = alter_client_quotas(CLIENT_ID, rates);
         Client::new(run).call_with_retry(&request, |code| vec![*code]).ok();

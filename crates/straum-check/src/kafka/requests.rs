@@ -281,9 +281,11 @@ pub(super) fn join_group(
         body.string("consumer").array(["range"], |w, name| w.string(name).bytes(&subscription));
     build_request((11, 4), body, |reader| {
         reader.i32()?;
-        let (code, generation) = (reader.i16()?, reader.i32()?);
+        let code = reader.i16()?;
+        let generation = reader.i32()?;
         reader.string()?;
-        let (leader, member) = (reader.string()?, reader.string()?);
+        let leader = reader.string()?;
+        let member = reader.string()?;
         let members = reader.array(|reader| {
             let member = reader.string()?;
             reader.bytes()?;

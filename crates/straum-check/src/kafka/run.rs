@@ -447,7 +447,9 @@ impl SharedRunState {
         let at_ns = self.now();
         let violations = &mut self.state().history.violations;
         if violations.len() < MAX_VIOLATIONS {
-            let (rule, text, line) = (ProtocolRule::MalformedReply, text.clone(), String::new());
+            let rule = ProtocolRule::MalformedReply;
+            let text = text.clone();
+            let line = String::new();
             violations.push(ProtocolViolation { at_ns, node: 0, line_number: 0, rule, text, line });
         }
     }

@@ -146,7 +146,8 @@ impl<'r> TransactionalProducer<'r> {
         *next += i32::try_from(values.len()).unwrap_or(0);
         let records = batch::encode(sequence, unix_time_ms(), &values, false);
         let timeout_ms = i32::try_from(RESPONSE_TIMEOUT.as_millis()).unwrap_or(i32::MAX);
-        let (protocol, id) = (self.protocol, &self.transactional_id);
+        let protocol = self.protocol;
+        let id = &self.transactional_id;
         let request = requests::produce(protocol, id, &partition, &records, timeout_ms);
         let invoke = |(&value, &copy_of)| {
             let caller = OperationContext { copy_of, ..self.caller };
@@ -185,7 +186,8 @@ impl<'r> TransactionalProducer<'r> {
     /// Sends three batches, and disconnects after the response to the first. Returns `None` unless
     /// the broker has run since they arrived: no broker can detect a delay that it did not observe.
     fn abandon_batches(&mut self, key: KeyId) -> Option<()> {
-        let (run, identity) = (self.run, self.producer_id_and_epoch?);
+        let run = self.run;
+        let identity = self.producer_id_and_epoch?;
         self.add_partition(identity, key).ok()?;
         let broker = run.listen_address_of(run.next_broker_address());
         let mut connection = Connection::open(broker).ok()?;

@@ -126,7 +126,8 @@ impl ZombieRound<'_> {
         let mut producer = None;
         if let Some(protocol) = self.transaction_protocol {
             let identity = self.begin_transaction(protocol)?;
-            let (id, group_metadata) = (&self.group, member.group_metadata());
+            let id = &self.group;
+            let group_metadata = member.group_metadata();
             commits.push(transactions::txn_offset_commit(
                 protocol,
                 id,
@@ -161,7 +162,8 @@ impl ZombieRound<'_> {
     }
 
     fn begin_transaction(&self, protocol: TransactionProtocol) -> Option<ProducerIdAndEpoch> {
-        let (id, mut coordinator) = (&self.group, self.transaction_coordinator());
+        let id = &self.group;
+        let mut coordinator = self.transaction_coordinator();
         let init = transactions::init_producer_id(
             id,
             i32::try_from(SESSION_AND_TRANSACTION_TIMEOUT / MILLISECOND).ok()?,
@@ -191,7 +193,8 @@ impl ZombieRound<'_> {
     /// confirmed in time.
     fn replace_member(&self, zombie: &ZombieMember) -> bool {
         let paused = self.is_failover.then_some(zombie.coordinator);
-        let (mut successor, deadline) = (self.new_member(), Instant::now() + REPLACE_TIMEOUT);
+        let mut successor = self.new_member();
+        let deadline = Instant::now() + REPLACE_TIMEOUT;
         while Instant::now() < deadline && !self.run.is_workload_over() {
             if let Some(coordinator) = self.find_coordinator(paused) {
                 let mut coordinator = Client::for_broker(self.run, coordinator);
@@ -252,7 +255,8 @@ impl ZombieRound<'_> {
     /// which shows that it has caught up. Returns one outcome per kind of commit: `Ok` if any was
     /// accepted, `Fail` if all were rejected, and `Info` otherwise.
     fn send_commits(&self, zombie: &ZombieMember) -> Vec<Outcome> {
-        let (broker, commits) = (self.run.listen_address_of(zombie.coordinator), &zombie.commits);
+        let broker = self.run.listen_address_of(zombie.coordinator);
+        let commits = &zombie.commits;
         let (count, load_clients) =
             if self.is_failover { (MAX_STEPS, LOAD_CLIENTS) } else { (1, 0) };
         let outcomes = Mutex::new(vec![None; commits.len()]);

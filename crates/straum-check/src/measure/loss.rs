@@ -18,7 +18,8 @@ pub struct MessageLoss {
 /// Counts lost messages. Returns `None` if the run did not finish, or if it used transactions,
 /// where aborted messages are expected to be missing.
 pub(super) fn measure_loss(history: &History) -> Option<MessageLoss> {
-    let (mut acknowledged, mut deleted) = (Vec::new(), HashSet::<KeyId>::new());
+    let mut acknowledged = Vec::new();
+    let mut deleted = HashSet::<KeyId>::new();
     let mut remaining: HashSet<u64> = HashSet::new();
     for operation in history.operations.iter().filter(|op| op.outcome == Outcome::Ok) {
         match &operation.action {

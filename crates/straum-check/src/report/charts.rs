@@ -172,7 +172,8 @@ fn line_path(plot: &Plot<'_>, values: &[Option<f64>]) -> String {
             continue;
         };
         let (from, to) = plot.bucket_x_range(index, values.len());
-        let (x, y) = (f64::midpoint(from, to), plot.value_to_y(*value));
+        let x = f64::midpoint(from, to);
+        let y = plot.value_to_y(*value);
         let command = if pen_down { "L" } else { "M" };
         // A zero-length segment with round caps makes an isolated point visible.
         let _ = write!(path, "{command}{x:.1} {y:.1}{}", if pen_down { "" } else { "h0" });

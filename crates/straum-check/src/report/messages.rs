@@ -36,7 +36,8 @@ pub(super) fn render_server_messages<'a>(
 
 fn messages_during(run: &FinishedRun<'_>, operation: &Operation) -> impl Iterator<Item = usize> {
     let from = run.trace.partition_point(|message| message.sent_ns < operation.invoked_ns);
-    let (until, node) = (operation.completed_ns, Address::Node(operation.node));
+    let until = operation.completed_ns;
+    let node = Address::Node(operation.node);
     let concurrent = run.trace[from..].iter().take_while(move |message| message.sent_ns <= until);
     let relevant = (from..).zip(concurrent).filter(move |(_, TracedMessage { envelope, .. })| {
         let endpoints = [envelope.src, envelope.dest];

@@ -87,7 +87,8 @@ pub fn to_json(run: &FinishedRun<'_>) -> io::Result<String> {
 }
 
 fn build_results<'a>(run: &FinishedRun<'a>) -> RunResults<'a> {
-    let (history, measurements) = (run.history, run.measurements);
+    let history = run.history;
+    let measurements = run.measurements;
     RunResults {
         format: FORMAT_VERSION,
         verdict: run.verdict.validity,

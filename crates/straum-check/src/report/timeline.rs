@@ -100,7 +100,8 @@ fn describe_fault(fault: &Fault) -> String {
 
 /// Describes an operation and its outcome.
 fn describe_operation(run: &FinishedRun<'_>, operation: &Operation, anomaly: &Anomaly) -> String {
-    let (history, focus) = (run.history, anomaly.key);
+    let history = run.history;
+    let focus = anomaly.key;
     let log = |key: u32| format_key(history, key);
     let actor = match operation.group {
         Some(group) => format!("a member of group {group}"),

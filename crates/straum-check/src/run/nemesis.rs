@@ -13,14 +13,17 @@ pub(super) struct Nemesis {
 impl Nemesis {
     /// Records that a fault started or was healed. A fault without a target is ignored.
     pub(super) fn record_action(&mut self, now: Nanos, action: &NemesisAction) {
-        let (kind, detail) = (action.kind().name(), action.to_string());
+        let kind = action.kind().name();
+        let detail = action.to_string();
         if action.is_heal() {
             let open = |fault: &&mut Fault| fault.kind == kind && fault.until_ns.is_none();
             if let Some(fault) = self.faults.iter_mut().find(open) {
                 fault.until_ns = Some(now);
             }
         } else if !detail.is_empty() {
-            let (kind, until_ns, group) = (kind.into(), None, None);
+            let kind = kind.into();
+            let until_ns = None;
+            let group = None;
             self.faults.push(Fault { kind, detail, from_ns: now, until_ns, group });
         }
     }

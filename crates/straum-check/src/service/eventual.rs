@@ -44,7 +44,8 @@ impl LastWriteWinsStore {
     }
 
     pub(super) fn apply(&mut self, key: CanonicalKey, operation: &KvOperation) -> ServiceReply {
-        let (from, into) = (self.random_replica(), self.random_replica());
+        let from = self.random_replica();
+        let into = self.random_replica();
         self.merge(from, into);
         let replica = self.random_replica();
         self.replicas[replica].apply(key, operation)

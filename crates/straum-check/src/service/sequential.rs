@@ -120,7 +120,8 @@ mod tests {
     #[test]
     fn reads_are_stale_but_monotonic() {
         let mut store = SequentialStore::new(1);
-        let (mut last, mut stale) = (None, 0);
+        let mut last = None;
+        let mut stale = 0;
         for value in 0..1000 {
             write(&mut store, WRITER, value);
             assert_eq!(read(&mut store, WRITER), Some(value), "client should read its own write");
@@ -156,7 +157,8 @@ mod tests {
         let mut store = SequentialStore::new(1);
         write(&mut store, WRITER, 1);
         store.apply(READER, "\"mine\"".into(), &KvOperation::Write(JsonValue::new("1")));
-        let (from, to) = (JsonValue::new("1"), JsonValue::new("2"));
+        let from = JsonValue::new("1");
+        let to = JsonValue::new("2");
         store.apply(READER, key(), &KvOperation::Cas { from, to, create_if_not_exists: false });
         write(&mut store, WRITER, 1);
         assert_eq!(read(&mut store, READER), Some(2));
@@ -167,8 +169,8 @@ mod tests {
         let mut store = SequentialStore::new(1);
         for value in 0..200 {
             let client = Address::Node(u32::try_from(value % 3).unwrap());
-            let (from, to) =
-                (JsonValue::new(&value.to_string()), JsonValue::new(&(value + 1).to_string()));
+            let from = JsonValue::new(&value.to_string());
+            let to = JsonValue::new(&(value + 1).to_string());
             while !matches!(
                 store.apply(
                     client,

@@ -19,7 +19,8 @@ fn fake_broker() {
     let [.., port, dir] = &args[..] else { return };
     let Ok(port) = port.parse::<u16>() else { return };
     let append = |name| File::options().create(true).append(true).open(Path::new(dir).join(name));
-    let (mut synced, mut unsynced) = (append("synced").unwrap(), append("unsynced").unwrap());
+    let mut synced = append("synced").unwrap();
+    let mut unsynced = append("unsynced").unwrap();
     for client in TcpListener::bind(("127.0.0.1", port)).unwrap().incoming() {
         let mut client = client.unwrap();
         client.read_exact(&mut [0; 14]).unwrap();

@@ -89,7 +89,8 @@ fn reply_to_killed_node_is_not_delivered_after_restart() {
     set_latency(&mut settings, 150);
     let incarnations = Rc::new(Cell::new(0));
     let replies = Rc::new(Cell::new(0));
-    let (incarnation_counter, reply_counter) = (Rc::clone(&incarnations), Rc::clone(&replies));
+    let incarnation_counter = Rc::clone(&incarnations);
+    let reply_counter = Rc::clone(&replies);
     simulate(&settings, move |_| {
         incarnation_counter.set(incarnation_counter.get() + 1);
         let incarnation = incarnation_counter.get();

@@ -53,7 +53,8 @@ fn poll_events(cluster: &mut ProcessCluster) -> Vec<NodeEvent> {
 fn lines_are_delivered_in_order() {
     const LINES: usize = 200_000;
     let mut cluster = start_nodes(2, "exec cat", &StderrSettings::default());
-    let (mut sent, mut seen) = (0, [0_usize; 2]);
+    let mut sent = 0;
+    let mut seen = [0_usize; 2];
     let mut events = Vec::new();
     while seen.iter().sum::<usize>() < 2 * LINES {
         for _ in 0..1000.min(LINES - sent) {

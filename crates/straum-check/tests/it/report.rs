@@ -292,8 +292,9 @@ fn anomalies_before_crash_are_reported() {
 fn rate_excludes_final_polls() {
     let mut test_run = ReportFixture::new("rate", valid_verdict());
     let mut final_poll = test_run.history.operations[1].clone();
-    (final_poll.is_final, final_poll.invoked_ns, final_poll.completed_ns) =
-        (true, 9 * SECOND, 10 * SECOND);
+    final_poll.is_final = true;
+    final_poll.invoked_ns = 9 * SECOND;
+    final_poll.completed_ns = 10 * SECOND;
     test_run.history.operations.push(final_poll);
     let text = test_run.with_run("straum-check test", |run| render_summary(run, false));
     let line = "workload    3 operations in 4.00 s: 0.750/s, then 1 operation in the final polls";

@@ -45,7 +45,8 @@ pub(super) fn read_frame<'a>(
         let payload = reader.take(header >> 1)?;
         return Some(Frame { count: 1, time_ms: previous_time_ms, object_size: None, payload });
     }
-    let (mut count, mut object_size) = (reader.varint32()?, None);
+    let mut count = reader.varint32()?;
+    let mut object_size = None;
     if count == 0 {
         object_size = Some(reader.varint32()?);
         count = reader.varint32().filter(|count| *count > 0)?;
@@ -89,7 +90,9 @@ impl OwnedFrames {
     #[expect(clippy::cast_possible_truncation, reason = "bounded by the size of a read")]
     pub(crate) fn with_capacity(first_offset: Offset, size_bytes: u64) -> Self {
         let bytes = Vec::with_capacity(size_bytes as usize + 16 * MAX_FRAME_HEADER_BYTES);
-        let (next_offset, base_time_ms, last_time_ms) = (first_offset, 0, 0);
+        let next_offset = first_offset;
+        let base_time_ms = 0;
+        let last_time_ms = 0;
         Self { first_offset, next_offset, base_time_ms, last_time_ms, size_bytes, bytes }
     }
 

@@ -213,18 +213,21 @@ pub(crate) fn read_command<'a>(reader: &mut ByteReader<'a>) -> Option<Command<'a
     let kind = reader.byte()?;
     Some(match kind {
         APPEND_ONE => {
-            let (log, payload) = (read_name(reader)?, read_payload(reader)?);
+            let log = read_name(reader)?;
+            let payload = read_payload(reader)?;
             Command::Append(Append::new(log, payload))
         }
         APPEND => Command::Append(read_append(reader)?),
         COMMIT_OFFSET => {
-            let (group, log) = (read_name(reader)?, read_name(reader)?);
+            let group = read_name(reader)?;
+            let log = read_name(reader)?;
             let mode = match reader.byte()? {
                 0 => OffsetCommitMode::Advance,
                 1 => OffsetCommitMode::Overwrite,
                 _ => return None,
             };
-            let (offset, metadata) = (reader.varint()?, reader.length_prefixed_bytes()?);
+            let offset = reader.varint()?;
+            let metadata = reader.length_prefixed_bytes()?;
             Command::CommitOffset { group, log, offset, metadata, mode }
         }
         DELETE_OFFSET => {
@@ -265,7 +268,9 @@ pub(crate) fn read_command<'a>(reader: &mut ByteReader<'a>) -> Option<Command<'a
 }
 
 fn read_append<'a>(reader: &mut ByteReader<'a>) -> Option<Append<'a>> {
-    let (log, flags, count) = (read_name(reader)?, reader.byte()?, reader.varint32()?);
+    let log = read_name(reader)?;
+    let flags = reader.byte()?;
+    let count = reader.varint32()?;
     if flags & !(HAS_TIME | HAS_PRODUCER | HAS_TRANSACTION | HAS_PREDECESSOR) != 0 || count == 0 {
         return None;
     }
@@ -286,7 +291,8 @@ fn read_append<'a>(reader: &mut ByteReader<'a>) -> Option<Append<'a>> {
 }
 
 fn read_producer_sequence(reader: &mut ByteReader<'_>) -> Option<ProducerSequence> {
-    let (id, epoch) = (reader.varint()?, u16::try_from(reader.varint()?).ok()?);
+    let id = reader.varint()?;
+    let epoch = u16::try_from(reader.varint()?).ok()?;
     let first_sequence = reader.varint32().filter(|first| *first < SEQUENCE_MODULUS)?;
     Some(ProducerSequence { id, epoch, first_sequence })
 }

@@ -193,7 +193,8 @@ impl<'a> ShareRanges<'a> {
     }
 
     fn decode(bytes: &'a [u8]) -> Option<Self> {
-        let (mut reader, mut end) = (ByteReader(bytes), 0);
+        let mut reader = ByteReader(bytes);
+        let mut end = 0;
         while !reader.is_empty() {
             end = read_range(&mut reader, end)?.0.end;
         }
@@ -205,7 +206,8 @@ impl<'a> ShareRanges<'a> {
     }
 
     pub(crate) fn iter(self) -> impl Iterator<Item = (Range<Offset>, Transition)> {
-        let (mut reader, mut end) = (ByteReader(self.0), 0);
+        let mut reader = ByteReader(self.0);
+        let mut end = 0;
         iter::from_fn(move || read_range(&mut reader, end).inspect(|(range, _)| end = range.end))
     }
 }
@@ -269,7 +271,8 @@ fn put_rules(rules: DeliveryRules, out: &mut Vec<u8>) {
 
 /// Decodes a command of one of the [`KINDS`], or returns `None` if it is invalid.
 pub(super) fn decode<'a>(kind: u8, reader: &mut ByteReader<'a>) -> Option<ShareCommand<'a>> {
-    let (group, log) = (read_name(reader)?, read_name(reader)?);
+    let group = read_name(reader)?;
+    let log = read_name(reader)?;
     let action = match kind {
         SEEK => ShareAction::Seek { if_absent: read_flag(reader)?, offset: reader.varint()? },
         UPDATE => ShareAction::Update {

@@ -54,7 +54,8 @@ fn put_kind_and_producer(kind: u8, issuer: &TransactionalProducer<'_>, out: &mut
 fn read_transactional_producer<'a>(
     reader: &mut ByteReader<'a>,
 ) -> Option<TransactionalProducer<'a>> {
-    let (transactional_id, producer) = (read_name(reader)?, read_producer_epoch(reader)?);
+    let transactional_id = read_name(reader)?;
+    let producer = read_producer_epoch(reader)?;
     Some(TransactionalProducer { transactional_id, producer, transaction: reader.varint()? })
 }
 
@@ -141,9 +142,10 @@ fn read_expiration(reader: &mut ByteReader<'_>) -> Option<Expiration> {
 pub(super) fn decode<'a>(kind: u8, reader: &mut ByteReader<'a>) -> Option<Command<'a>> {
     Some(match kind {
         INIT_PRODUCER => {
-            let (transactional_id, timeout_ms) = (read_name(reader)?, reader.varint32()?);
-            let (new_producer_id, flags) =
-                (reader.varint()?, read_flags(reader, HAS_EXPECTED | HAS_OBSERVED)?);
+            let transactional_id = read_name(reader)?;
+            let timeout_ms = reader.varint32()?;
+            let new_producer_id = reader.varint()?;
+            let flags = read_flags(reader, HAS_EXPECTED | HAS_OBSERVED)?;
             let mut expected = None;
             if flags & HAS_EXPECTED != 0 {
                 expected = Some(read_producer_epoch(reader)?);
@@ -161,8 +163,9 @@ pub(super) fn decode<'a>(kind: u8, reader: &mut ByteReader<'a>) -> Option<Comman
             }
         }
         ADD_TO_TRANSACTION => {
-            let (issuer, is_group, name) =
-                (read_transactional_producer(reader)?, read_flags(reader, 1)?, read_name(reader)?);
+            let issuer = read_transactional_producer(reader)?;
+            let is_group = read_flags(reader, 1)?;
+            let name = read_name(reader)?;
             let participant = match is_group {
                 0 => TransactionParticipant::Log(name),
                 _ => TransactionParticipant::Group(name),
@@ -177,13 +180,12 @@ pub(super) fn decode<'a>(kind: u8, reader: &mut ByteReader<'a>) -> Option<Comman
             metadata: reader.length_prefixed_bytes()?,
         },
         END_TRANSACTION => {
-            let (issuer, flags) = (
-                read_transactional_producer(reader)?,
-                read_flags(reader, IS_COMMIT | BUMPS_EPOCH)?,
-            );
-            let (is_commit, bumps_epoch) = (flags & IS_COMMIT != 0, flags & BUMPS_EPOCH != 0);
-            let (new_producer_id, control_record) =
-                (reader.varint()?, reader.length_prefixed_bytes()?);
+            let issuer = read_transactional_producer(reader)?;
+            let flags = read_flags(reader, IS_COMMIT | BUMPS_EPOCH)?;
+            let is_commit = flags & IS_COMMIT != 0;
+            let bumps_epoch = flags & BUMPS_EPOCH != 0;
+            let new_producer_id = reader.varint()?;
+            let control_record = reader.length_prefixed_bytes()?;
             Command::EndTransaction(TransactionEnd {
                 issuer,
                 is_commit,

@@ -281,7 +281,8 @@ impl<'a> DecodedWriteBatch<'a> {
         if let Some(rest) = reader.0.strip_prefix(&[CONDITIONS]) {
             reader.0 = rest;
             for _ in 0..reader.varint().filter(|conditions| *conditions > 0)? {
-                let (register, version) = (read_name(reader)?.into(), reader.varint()?);
+                let register = read_name(reader)?.into();
+                let version = reader.varint()?;
                 write_batch.conditions.push(Condition { register, version });
             }
             for _ in 0..reader.varint()? {
@@ -340,7 +341,8 @@ mod tests {
     /// Checks the example in `docs/internals/formats.md`.
     #[test]
     fn encoding_matches_documentation() {
-        let (mut write_batch, mut bytes) = (WriteBatch::from(SET), Vec::new());
+        let mut write_batch = WriteBatch::from(SET);
+        let mut bytes = Vec::new();
         write_batch.require_version("r", 7);
         write_batch.encode(&mut bytes);
         assert_eq!(bytes, [9, 1, 1, b'r', 7, 1, 5, 1, b'r', 2, b'v']);

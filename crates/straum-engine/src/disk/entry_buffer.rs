@@ -55,7 +55,8 @@ impl EntryBuffer {
 
     /// Extends the buffer by `added_bytes` with unspecified contents, and returns the new part.
     fn grow(&mut self, added_bytes: usize) -> &mut [u8] {
-        let (start, end) = (self.size_bytes, self.size_bytes + added_bytes);
+        let start = self.size_bytes;
+        let end = self.size_bytes + added_bytes;
         if end > self.capacity() {
             let mut larger = Self::with_capacity(end);
             larger.push(self.bytes());

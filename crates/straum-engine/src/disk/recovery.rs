@@ -146,7 +146,8 @@ struct RecoveryPlan<F: FileSystem> {
 impl<F: FileSystem> RecoveryPlan<F> {
     fn build(files: &Arc<F>, listing: &DirectoryListing) -> Result<Self, OpenError> {
         let sorted = SortedSegments::new(Arc::clone(files));
-        let (wal_segments, obsolete) = (Vec::new(), Vec::new());
+        let wal_segments = Vec::new();
+        let obsolete = Vec::new();
         let mut plan =
             Self { journal_id: None, sorted, wal_segments, obsolete, warnings: Vec::new() };
         plan.choose_sorted_segments(&**files, &listing.sorted)?;
@@ -428,7 +429,8 @@ impl<T: File> WalReplay<T> {
         let (header, file) = open_segment(files, name, self.end.position, self.journal_id)?;
         let mut bytes = vec![0; header.size_bytes as usize];
         file.read_at(0, &mut bytes).map_err(OpenError::io_error_mapper(name))?;
-        let (last_entry_pos, end) = (SEGMENT_HEADER_BYTES, SEGMENT_HEADER_BYTES);
+        let last_entry_pos = SEGMENT_HEADER_BYTES;
+        let end = SEGMENT_HEADER_BYTES;
         Ok(LoadedSegment { file, header, bytes, last_entry_pos, end })
     }
 

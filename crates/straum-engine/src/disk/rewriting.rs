@@ -139,7 +139,8 @@ impl<T: File> SegmentRewriter<T> {
         let Some(log) = state.logs.get(log_name) else { return false };
         let prefix = state.compacted_prefix(log.id).map(|(_, _, prefix)| prefix);
         let dead_bytes = prefix.into_iter().chain([log]).map(|log| {
-            let (start, next) = (log.start_offset(), log.next_offset());
+            let start = log.start_offset();
+            let next = log.next_offset();
             let truncated =
                 u128::from(before.clamp(start, next) - start) * u128::from(log.size_bytes());
             u64::try_from(truncated / u128::from((next - start).max(1)))
@@ -221,7 +222,8 @@ impl<T: File> SegmentRewriter<T> {
                     if self.has_enough_garbage(segment_bytes)
                         || self.retry_after_slices == Some(0) =>
                 {
-                    (self.dead_bytes, self.retry_after_slices) = (0, None);
+                    self.dead_bytes = 0;
+                    self.retry_after_slices = None;
                     self.dead_divisor = if is_disk_full { FULL_DISK_DEAD_DIVISOR } else { 2 };
                     self.scanned.clear();
                     start_scan()
@@ -270,8 +272,10 @@ impl<T: File> SegmentRewriter<T> {
         block: u32,
         segment: &mut ScannedSegment,
     ) -> usize {
-        let (index, starts) = (self.scanned.len(), log_start_lookup(state));
-        let (reader, mut cost_bytes) = (segments[index].open_without_wal(files), 0);
+        let index = self.scanned.len();
+        let starts = log_start_lookup(state);
+        let reader = segments[index].open_without_wal(files);
+        let mut cost_bytes = 0;
         match reader.and_then(|reader| Ok((reader.read_rows(block)?, reader))) {
             Ok((rows, reader)) => {
                 for (_, slot, log) in rows {
@@ -385,14 +389,16 @@ impl<T: File> SegmentRewriter<T> {
         segments: &[Arc<SortedSegment>],
         limits: RewriteLimits,
     ) -> Option<Range<usize>> {
-        let (half, newest) = (u64::from(limits.segment_bytes) / 2, segments.last()?);
+        let half = u64::from(limits.segment_bytes) / 2;
+        let newest = segments.last()?;
         let eligible = |index: usize| {
             let scanned = self.scanned.get(index).filter(|scanned| !scanned.is_unreadable)?;
             (!segments[index].is_base_of(newest)).then_some(scanned)
         };
         (from..self.scanned.len()).find_map(|start| {
             let first = eligible(start)?;
-            let (mut sum, mut end) = (first.live_bytes, start + 1);
+            let mut sum = first.live_bytes;
+            let mut end = start + 1;
             while end - start < MAX_RUN_SEGMENTS
                 && let Some(next) = eligible(end).filter(|next| sum + next.live_bytes <= half)
             {
@@ -453,7 +459,8 @@ impl<T: File> RewriteJob<T> {
             Some(writer) => writer,
             None => SegmentWriter::create(files, header, generation).map_err(map_io_error)?,
         };
-        let (first, starts) = (self.run.start, log_start_lookup(state));
+        let first = self.run.start;
+        let starts = log_start_lookup(state);
         let infer = &mut |source: usize, block, error| {
             infer_dead_rows(files, segments, (first + source, block), &starts).ok_or(error)
         };

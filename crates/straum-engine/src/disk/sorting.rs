@@ -149,7 +149,8 @@ impl<T: File> SortJob<T> {
         state: &mut State,
         slice_bytes: usize,
     ) -> io::Result<SortProgress> {
-        let (mut worked_bytes, mut open_wal) = (0, None);
+        let mut worked_bytes = 0;
+        let mut open_wal = None;
         while worked_bytes < slice_bytes {
             match &mut self.phase {
                 SortPhase::Verify => {

@@ -84,7 +84,8 @@ pub(super) fn shrinks_snapshot(command: &Command<'_>) -> bool {
 /// Returns whether a write can only make the state smaller. Its registers count together, as when
 /// a group is rewritten without a member.
 pub(super) fn only_shrinks_state(commands: &[Command<'_>], state: &State) -> bool {
-    let (mut old_bytes, mut new_bytes) = (0, 0);
+    let mut old_bytes = 0;
+    let mut new_bytes = 0;
     for command in commands {
         match *command {
             Command::SetRegister { name, value } => {
@@ -231,7 +232,8 @@ impl<F: FileSystem> DiskStorage<F> {
 
     fn roll_regular_segment(&mut self, state: &mut State, min_bytes: u32) -> Result<(), Rejection> {
         let regular_bytes = self.next_segment_bytes(state);
-        let (size_bytes, had_reserve) = (regular_bytes.max(min_bytes), self.space.has_reserve());
+        let size_bytes = regular_bytes.max(min_bytes);
+        let had_reserve = self.space.has_reserve();
         let result = self.finish_sort(state).and_then(|()| {
             if let Some(active) = self.wal.active_segment() {
                 let room_for_small_segments = active.end / 8;

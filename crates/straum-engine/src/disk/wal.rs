@@ -279,7 +279,8 @@ impl<F: FileSystem> Wal<F> {
     pub(crate) fn is_stored(&mut self, files: &F) -> io::Result<bool> {
         let Some(active) = &self.active else { return Ok(true) };
         let file = files.open(&wal_segment_name(active.header.first_position))?;
-        let (mut header, mut checksum) = ([0; SEGMENT_HEADER_BYTES], [0; 4]);
+        let mut header = [0; SEGMENT_HEADER_BYTES];
+        let mut checksum = [0; 4];
         file.read_at(0, &mut header)?;
         let mut is_stored =
             header == active.header.encode() && file.size_bytes()? == active.size_bytes();
@@ -288,8 +289,8 @@ impl<F: FileSystem> Wal<F> {
             file.read_at(pos + 4, &mut checksum)?;
             is_stored &= u32::from_le_bytes(checksum) == expected;
         }
-        (self.sampled_entries, self.checked_position) =
-            (last.into_iter().collect(), self.end.position);
+        self.sampled_entries = last.into_iter().collect();
+        self.checked_position = self.end.position;
         Ok(is_stored)
     }
 
@@ -349,7 +350,8 @@ impl<F: FileSystem> Wal<F> {
         let next = pooled.unwrap_or_else(|| EntryBuffer::with_capacity(capacity));
         let mut write = mem::replace(&mut self.commit_group, next);
         let entry = &mut write.bytes_mut()[self.lead_bytes..];
-        let (position, time_ms) = (self.end.position, self.commit_group_time_ms);
+        let position = self.end.position;
+        let time_ms = self.commit_group_time_ms;
         let checksum = write_entry_header(entry, &self.journal_id, position, time_ms);
         self.end = JournalEnd { position: position + 1, checksum };
         if (self.end.position - self.checked_position).is_power_of_two() {
@@ -426,7 +428,8 @@ impl<F: FileSystem> Wal<F> {
         is_direct: bool,
     ) -> io::Result<Option<ActiveSegment>> {
         assert!(!self.has_open_commit_group(), "cannot roll a segment with an open commit group");
-        let (journal_id, first_position) = (self.journal_id, self.end.position);
+        let journal_id = self.journal_id;
+        let first_position = self.end.position;
         let header = WalSegmentHeader { journal_id, first_position, size_bytes, created_at_ms };
         let name = wal_segment_name(first_position);
         let mut file = files.create(&format!("{name}{TEMP_SUFFIX}"), size_bytes.into())?;

@@ -100,10 +100,12 @@ pub(crate) fn write_entry_header(
 /// incomplete or corrupt.
 pub(crate) fn read_entry<'a>(bytes: &'a [u8], journal_id: &JournalId) -> Option<WalEntry<'a>> {
     let mut reader = ByteReader(bytes);
-    let (length, crc) = (reader.u32()?, reader.u32()?);
+    let length = reader.u32()?;
+    let crc = reader.u32()?;
     let end = ENTRY_HEADER_BYTES.checked_add(usize::try_from(length).ok()?)?;
     let checksummed = bytes.get(8..end)?;
-    let (position, time_ms) = (reader.u64()?, reader.u64()?);
+    let position = reader.u64()?;
+    let time_ms = reader.u64()?;
     let mut body = ByteReader(bytes.get(ENTRY_HEADER_BYTES..end)?);
     let predecessor = Predecessor::decode(&mut body)?;
     let entry = WalEntry {
@@ -153,7 +155,8 @@ impl<'a> PrefixChecksums<'a> {
         else {
             return false;
         };
-        let (start, end) = (pos + 8, pos + ENTRY_HEADER_BYTES + length as usize);
+        let start = pos + 8;
+        let end = pos + ENTRY_HEADER_BYTES + length as usize;
         if length == 0 || end > self.bytes.len() || !positions.contains(&position) {
             return false;
         }
@@ -187,7 +190,9 @@ mod tests {
 
     fn sample_header() -> WalSegmentHeader {
         let journal_id = JournalId::new(*b"0123456789abcdef");
-        let (first_position, size_bytes, created_at_ms) = (9, 512, 1_000);
+        let first_position = 9;
+        let size_bytes = 512;
+        let created_at_ms = 1_000;
         WalSegmentHeader { journal_id, first_position, size_bytes, created_at_ms }
     }
 
@@ -211,7 +216,8 @@ mod tests {
 
     #[test]
     fn entry_bit_flips_and_truncations_are_detected() {
-        let (good, journal_id) = (sample_entry(5), sample_header().journal_id);
+        let good = sample_entry(5);
+        let journal_id = sample_header().journal_id;
         for bit in 0..good.len() * 8 {
             let mut bad = good.clone();
             bad[bit / 8] ^= 1 << (bit % 8);

@@ -65,7 +65,8 @@ impl<F: Directory> WalRefReader<F> {
         open: &mut Option<(Position, F::File)>,
     ) -> Result<Option<Chunk>, ReadError> {
         let Some(WalRef { segment, location }) = chunk.wal_ref() else { return Ok(None) };
-        let (name, pos) = (wal_segment_name(segment), location.pos.into());
+        let name = wal_segment_name(segment);
+        let pos = location.pos.into();
         let io_error = |error: io::Error| ReadError::Io { file: name.clone(), error };
         let file = match open.take() {
             Some((position, file)) if position == segment => file,
@@ -79,7 +80,8 @@ impl<F: Directory> WalRefReader<F> {
                 .then_some(())
                 .ok_or_else(|| ReadError::Corrupt { file: name.clone(), byte: pos })
         };
-        let (counts, start_bytes) = (chunk.counts(), chunk.log_byte_range().start);
+        let counts = chunk.counts();
+        let start_bytes = chunk.log_byte_range().start;
         let frame = (counts.offsets, chunk.base_time_ms());
         Chunk::from_single_payload(chunk.first_offset(), start_bytes, frame, counts.bytes, read)
             .map(Some)
@@ -88,7 +90,8 @@ impl<F: Directory> WalRefReader<F> {
 
 impl<F: Directory> RefResolver for WalRefReader<F> {
     fn resolve(&self, payloads: Payloads) -> Result<Payloads, ReadError> {
-        let (mut resolved, mut open) = (Payloads::default(), None);
+        let mut resolved = Payloads::default();
+        let mut open = None;
         for slice in payloads.into_chunk_slices() {
             let loaded = match &slice {
                 ChunkSlice::Shared { chunk, .. } => self.load(chunk, &mut open),

@@ -156,7 +156,8 @@ impl<F: FileSystem> Engine<F> {
             && let Some((_, prefix_slot, prefix)) = self.state.compacted_prefix(log.id)
             && from < prefix.next_offset()
         {
-            (slot, log) = (prefix_slot, prefix);
+            slot = prefix_slot;
+            log = prefix;
         }
         if let Storage::Disk(disk) = &self.storage {
             disk.readers.record_read(slot, self.state.time_ms);
@@ -269,7 +270,8 @@ impl<F: FileSystem> Engine<F> {
         let cold =
             cold.map(|storage| (storage, ColdLogId { start_offset, ..log.cold_log_id(slot) }));
         let recent = log.read(first, &mut LogBudget::unlimited());
-        let (bytes_before, end_bytes) = (log.bytes_before(first), log.end_bytes());
+        let bytes_before = log.bytes_before(first);
+        let end_bytes = log.end_bytes();
         LogSearch { threshold, cold, recent, bytes_before, end_bytes }
     }
 

@@ -63,7 +63,8 @@ impl FileKind {
         };
         let parse_sorted = || {
             let (position, generation) = file.strip_suffix(SORTED_SUFFIX)?.split_once('-')?;
-            let (position, generation) = (position.parse().ok()?, generation.parse().ok()?);
+            let position = position.parse().ok()?;
+            let generation = generation.parse().ok()?;
             let is_canonical = file == sorted_segment_name(position, generation);
             is_canonical.then_some(Self::Sorted(position, generation))
         };

@@ -247,7 +247,8 @@ impl ReadFile for RealFile {
 
     /// Avoids zero-initializing the buffer.
     fn append_at(&self, pos: u64, size_bytes: usize, buffer: &mut Vec<u8>) -> io::Result<()> {
-        let (start, end) = (buffer.len(), buffer.len() + size_bytes);
+        let start = buffer.len();
+        let end = buffer.len() + size_bytes;
         buffer.reserve_exact(size_bytes);
         while buffer.len() < end {
             let next = pos + (buffer.len() - start) as u64;
@@ -401,7 +402,8 @@ mod tests {
     #[test]
     fn operations_follow_moved_directory_not_path() {
         let root = tempdir().unwrap();
-        let (path, elsewhere) = (root.path().join("n0"), root.path().join("elsewhere"));
+        let path = root.path().join("n0");
+        let elsewhere = root.path().join("elsewhere");
         let files = RealFileSystem::open(&path).unwrap();
         fs::rename(&path, &elsewhere).unwrap();
         let other = RealFileSystem::open(&path).unwrap();
@@ -423,7 +425,8 @@ mod tests {
             files.create(name, 3 * FREE_STEP_BYTES / 2).unwrap();
         }
         let open = |name| files.open_file(name, OFlags::empty()).unwrap();
-        let (unlinked, linked) = (open("a"), open("b"));
+        let unlinked = open("a");
+        let linked = open("b");
         fs::hard_link(dir.path().join("b"), dir.path().join("c")).unwrap();
         files.remove("a").unwrap();
         files.remove("b").unwrap();

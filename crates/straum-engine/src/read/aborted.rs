@@ -73,7 +73,8 @@ struct AbortedIndexEntry {
 impl AbortedIndexEntry {
     fn decode(bytes: &[u8]) -> Option<Self> {
         let mut reader = ByteReader(bytes);
-        let (producer, first_offset) = (reader.varint()?, reader.varint()?);
+        let producer = reader.varint()?;
+        let first_offset = reader.varint()?;
         let transaction = AbortedTransaction { producer, first_offset };
         Some(Self { transaction, last_stable_offset: reader.varint()? })
     }

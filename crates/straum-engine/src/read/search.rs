@@ -149,7 +149,8 @@ impl LogSearch {
                 let bytes_before = cumulative_bytes;
                 cumulative_bytes += object_size.map_or(payload.bytes.len() as u64, u64::from);
                 if self.threshold.is_reached(cumulative_bytes, payload.time_ms) {
-                    let (offset, time_ms) = (payload.offset, payload.time_ms);
+                    let offset = payload.offset;
+                    let time_ms = payload.time_ms;
                     return Ok(Some(PayloadMatch { offset, time_ms, bytes_before }));
                 }
             }

@@ -162,7 +162,9 @@ impl AppliedState {
         &mut self,
         group: &CommitGroup<'_>,
     ) -> Result<(Vec<Outcome>, bool), Rejection> {
-        let (mut results, mut object_range, mut has_appends) = (Vec::new(), None, false);
+        let mut results = Vec::new();
+        let mut object_range = None;
+        let mut has_appends = false;
         for DecodedWriteBatch { conditions, commands } in group.write_batches() {
             let conditions_hold = self.state().satisfies_conditions(&conditions);
             for command in &commands {

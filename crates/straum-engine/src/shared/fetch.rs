@@ -329,8 +329,10 @@ mod tests {
     /// A paused replica resumes, and its peers announce entries far beyond those that it lacks.
     #[test]
     fn large_entries_are_fetched_once_and_only_as_many_as_fit() {
-        let (mut fetcher, mut latency) = (EntryFetcher::new(false), StoreLatency::new(1));
-        let (entry, mut effects) = (vec![0; MAX_BUFFERED_BYTES / 4], Vec::new());
+        let mut fetcher = EntryFetcher::new(false);
+        let mut latency = StoreLatency::new(1);
+        let entry = vec![0; MAX_BUFFERED_BYTES / 4];
+        let mut effects = Vec::new();
         (100..104).for_each(|position| fetcher.insert_entry(position, 0, &entry, 0));
         for now_ns in [0, 2 * SECOND_NS] {
             fetcher.request_missing(0, 0, now_ns, &mut latency, &mut effects);

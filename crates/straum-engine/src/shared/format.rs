@@ -92,8 +92,10 @@ fn decode_envelope(bytes: &[u8], index: u64) -> Result<VerifiedEnvelope<'_>, For
     let mut reader = ByteReader(bytes);
     let version = reader.byte().ok_or(FormatError::Malformed)?;
     let mut decode = || {
-        let (kind, identity) = (reader.byte()?, JournalId::new(reader.array()?));
-        let (checksum, body) = (reader.u32()?, reader.0);
+        let kind = reader.byte()?;
+        let identity = JournalId::new(reader.array()?);
+        let checksum = reader.u32()?;
+        let body = reader.0;
         let is_valid =
             checksum == identity.checksum(&[FORMAT_VERSION.into(), kind.into(), index], body);
         is_valid.then_some(VerifiedEnvelope { kind, identity, checksum, body })
@@ -132,7 +134,8 @@ impl<'a> CommitGroup<'a> {
     }
 
     pub(super) fn decode(reader: &mut ByteReader<'a>) -> Option<Self> {
-        let (instance, number) = (reader.u64()?, reader.varint()?);
+        let instance = reader.u64()?;
+        let number = reader.varint()?;
         let body = reader.length_prefixed_bytes()?;
         let mut body_reader = ByteReader(body);
         while !body_reader.is_empty() {
@@ -192,7 +195,8 @@ pub(crate) fn decode_entry(
     let envelope = decode_envelope(bytes, position)?;
     let mut reader = ByteReader(envelope.body);
     let mut decode = || {
-        let (time_ms, predecessor) = (reader.varint()?, Predecessor::decode(&mut reader)?);
+        let time_ms = reader.varint()?;
+        let predecessor = Predecessor::decode(&mut reader)?;
         let mut groups = vec![CommitGroup::decode(&mut reader)?];
         while !reader.is_empty() {
             groups.push(CommitGroup::decode(&mut reader)?);
@@ -309,7 +313,8 @@ mod tests {
 
     #[test]
     fn encoding_round_trips() {
-        let (identity, body) = (JournalId::new(IDENTITY), encoded_append());
+        let identity = JournalId::new(IDENTITY);
+        let body = encoded_append();
         let group = CommitGroup { instance: 7, number: 300, body: &body };
         let bytes = group.to_bytes();
         let predecessor = Predecessor { checksum: 3, effects: b"effects" };
@@ -330,7 +335,8 @@ mod tests {
 
     #[test]
     fn bit_flips_and_truncation_are_detected() {
-        let (identity, body) = (JournalId::new(IDENTITY), encoded_append());
+        let identity = JournalId::new(IDENTITY);
+        let body = encoded_append();
         let bytes = CommitGroup { instance: 7, number: 3, body: &body }.to_bytes();
         let good = encode_entry(&identity, 5, 90, Predecessor::default(), [&*bytes]);
         for bit in 0..8 * good.len() {
@@ -348,7 +354,8 @@ mod tests {
         let envelope = |kind, crc: u32, body: &[u8]| {
             [&[11, kind][..], &IDENTITY, &crc.to_le_bytes(), body].concat()
         };
-        let (identity, body) = (JournalId::new(IDENTITY), encoded_append());
+        let identity = JournalId::new(IDENTITY);
+        let body = encoded_append();
         let group = b"\x07\0\0\0\0\0\0\0\xac\x02\x05\x01\x01k\x01m";
         let predecessor = Predecessor { checksum: 3, effects: b"effects" };
         let entry = encode_entry(&identity, 5, 90, predecessor, [&group[..]]);

@@ -173,7 +173,8 @@ impl LocalRequestQueue {
 
     /// Takes requests from both queues, so that neither starves the other.
     fn seal_queued_requests(&mut self) -> SealedCommitGroup {
-        let (mut group, max_bytes) = (QueuedRequest::default(), self.profile.max_group_bytes());
+        let mut group = QueuedRequest::default();
+        let max_bytes = self.profile.max_group_bytes();
         self.urgent_bytes -= take_requests(&mut self.urgent, max_bytes, &mut group);
         if !self.has_backpressure {
             self.queued_bytes -= take_requests(&mut self.queue, max_bytes, &mut group);

@@ -95,7 +95,9 @@ mod tests {
     fn segments_grow_large_whatever_the_write_rate_and_the_size_of_the_state() {
         for (burst, snapshot_mib) in [(1, 0), (15, 0), (100, 0), (15, 200)] {
             for (is_list_long, min_mib, max_writes) in [(false, 128, 3), (true, 512, 4)] {
-                let (mut segments, mut new_bytes, mut written_bytes) = (Vec::new(), 0, 0);
+                let mut segments = Vec::new();
+                let mut new_bytes = 0;
+                let mut written_bytes = 0;
                 for number in 1..=6_000 {
                     let bytes = 8 * MIB + number * number % 1_000 * 1_000;
                     segments.push(segment(bytes, snapshot_mib * MIB));

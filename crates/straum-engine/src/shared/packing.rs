@@ -129,7 +129,8 @@ fn select_objects_to_pack(
     reader: &SegmentReader<InMemorySegment>,
     object_store: &dyn BlockingObjectStore,
 ) -> Result<(SourceObjects, Vec<DataObjectRange>), ReadError> {
-    let (mut sources, mut last) = (SourceObjects::new(), None);
+    let mut sources = SourceObjects::new();
+    let mut last = None;
     for_each_pointer(reader, |slot, pointer, size_bytes| {
         let object = (pointer.instance, pointer.number);
         let source = sources.entry(object).or_default();
@@ -149,14 +150,19 @@ fn select_objects_to_pack(
     sources.retain(|(instance, number), _| {
         !retained.iter().any(|range| range.contains(*instance, *number))
     });
-    let (mut target_index, mut count, mut bytes) = (0, 0, 0);
+    let mut target_index = 0;
+    let mut count = 0;
+    let mut bytes = 0;
     for source in sources.values_mut() {
         if count == MAX_SOURCE_OBJECTS
             || (count > 0 && bytes + source.live_bytes > MAX_PACKED_OBJECT_BYTES)
         {
-            (target_index, count, bytes) = (target_index + 1, 0, 0);
+            target_index = target_index + 1;
+            count = 0;
+            bytes = 0;
         }
-        (count, bytes) = (count + 1, bytes + source.live_bytes);
+        count = count + 1;
+        bytes = bytes + source.live_bytes;
         source.target_index = target_index;
     }
     Ok((sources, retained))
@@ -212,7 +218,9 @@ fn write_packed_object(
         }
     })?;
     let number = target_index as u64 + 1;
-    let (mut remaining, mut byte_offset, mut crcs) = (&remaining[..], 0, Vec::new());
+    let mut remaining = &remaining[..];
+    let mut byte_offset = 0;
+    let mut crcs = Vec::new();
     object_store.create(ObjectLocation::Data { instance, number }, &mut || {
         let mut step_bytes = 0;
         let count = remaining.iter().take_while(|(_, size_bytes)| {
@@ -392,7 +400,8 @@ mod tests {
             .unwrap()
             .retain(|location, _| !matches!(location, ObjectLocation::Data { instance: 1, .. }));
         let InMemorySegment { sorted, bytes } = packed.segment;
-        let (first_position, generation) = (0, sorted.trailer.generation);
+        let first_position = 0;
+        let generation = sorted.trailer.generation;
         let location = ObjectLocation::Segment { first_position, generation };
         store.objects.lock().unwrap().insert(location, Arc::unwrap_or_clone(bytes));
         let mut cold_storage = ObjectColdStorage::new(store);
@@ -444,7 +453,8 @@ mod tests {
     #[test]
     fn contiguous_object_is_retained_unless_mostly_dead() {
         let store = InMemoryObjectStore::default();
-        let (large, small) = (vec![1; 300_000], vec![2; 1_000]);
+        let large = vec![1; 300_000];
+        let small = vec![2; 1_000];
         let objects: Vec<_> = (1..=9)
             .map(|number| match number % 3 {
                 0 => vec![("a", large.clone())],

@@ -96,7 +96,8 @@ impl PeerTracker {
 
     /// Records that an entry had to be read from the store.
     pub(super) fn record_missed_announcement(&mut self) {
-        (self.missed_announcements, self.uncontested_entries) = (true, 0);
+        self.missed_announcements = true;
+        self.uncontested_entries = 0;
     }
 
     /// Records that this replica created an entry and announced it to all peers.

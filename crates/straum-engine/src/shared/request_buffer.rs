@@ -222,8 +222,8 @@ impl RequestBuffer {
     /// Returns the earliest time at which the next entry can include the buffered requests of all
     /// replicas.
     pub(super) fn earliest_entry_at_ns(&self, now_ns: u64) -> u64 {
-        let (shared_flush_at_ns, forward_margin_ns) =
-            (self.synchronized_flush_at_ns(), self.forward_margin_ns());
+        let shared_flush_at_ns = self.synchronized_flush_at_ns();
+        let forward_margin_ns = self.forward_margin_ns();
         if now_ns + forward_margin_ns < shared_flush_at_ns {
             0
         } else {
@@ -357,8 +357,8 @@ mod tests {
     #[test]
     fn requests_behind_stalled_uploads_are_flushed_in_bounded_groups() {
         let profile = JournalProfile::Bucket;
-        let (mut buffer, mut local) =
-            (RequestBuffer::new(1, profile, 0), LocalRequestQueue::new(1, profile));
+        let mut buffer = RequestBuffer::new(1, profile, 0);
+        let mut local = LocalRequestQueue::new(1, profile);
         let request = Command::Append(Append::new("log", &vec![0; 100_000])).into();
         while buffer.push(0, 1, &request, &mut local).is_ok() {
             buffer.flush_if_due(0, &mut local, |_| 0, |_, _| ());
@@ -370,8 +370,8 @@ mod tests {
     #[test]
     fn requests_that_follow_uploads_do_not_overfill_the_queue_of_a_slow_database() {
         let profile = JournalProfile::Database;
-        let (mut buffer, mut local) =
-            (RequestBuffer::new(1, profile, 0), LocalRequestQueue::new(1, profile));
+        let mut buffer = RequestBuffer::new(1, profile, 0);
+        let mut local = LocalRequestQueue::new(1, profile);
         let request = |bytes| Command::Append(Append::new("log", &vec![0; bytes])).into();
         let requests =
             [MAX_DATABASE_REQUEST_BYTES + 1, MAX_DATABASE_REQUEST_BYTES / 2].map(request);
@@ -388,7 +388,8 @@ mod tests {
 
     #[test]
     fn only_payloads_in_a_data_object_may_exceed_the_size_of_a_message() {
-        let (profile, bytes) = (JournalProfile::Database, &vec![0; 1_000_000]);
+        let profile = JournalProfile::Database;
+        let bytes = &vec![0; 1_000_000];
         let push = |command: Command<'_>| {
             let request = std::iter::repeat_n(command, 26).collect();
             let mut local = LocalRequestQueue::new(1, profile);

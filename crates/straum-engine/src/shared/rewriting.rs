@@ -222,7 +222,9 @@ impl SegmentRewriteJob {
         let sorted = &self.segments[index];
         let reader =
             sorted.open_without_wal(&SegmentObjectDirectory(Arc::clone(&self.object_store)))?;
-        let (mut total, mut live, mut has_corrupt_rows) = (0.0, 0.0, false);
+        let mut total = 0.0;
+        let mut live = 0.0;
+        let mut has_corrupt_rows = false;
         for block in 0..sorted.trailer.block_count() {
             let rows = match reader.read_rows(block) {
                 Err(error) if error.is_corruption() => {
@@ -232,7 +234,8 @@ impl SegmentRewriteJob {
                 rows => rows,
             };
             for (_, slot, row) in rows? {
-                let (first, next) = (row.first_offset, row.summary.next_offset);
+                let first = row.first_offset;
+                let next = row.summary.next_offset;
                 if row.chunk_count == 0 || first >= next {
                     continue;
                 }
@@ -277,7 +280,8 @@ impl SegmentRewriteJob {
             // If a data object is corrupt, the segment's payloads stay where they are.
             let packed = pack_segment(&segment, starts, self.instance, &*self.object_store);
             if let Some(packed) = self.step_over(packed)?.flatten() {
-                (sorted, data_objects) = (packed.segment.sorted, packed.data_objects);
+                sorted = packed.segment.sorted;
+                data_objects = packed.data_objects;
                 segment = packed.segment;
             } else if !is_mostly_dead {
                 let replacement = ListedSegment { is_packed: true, data_objects, ..listed.clone() };
@@ -343,7 +347,8 @@ struct SegmentBuilder<'a> {
 
 impl<'a> SegmentBuilder<'a> {
     fn new(job: &'a SegmentRewriteJob, range: Range<usize>) -> Result<Self, ReadError> {
-        let (files, first) = (SegmentObjectDirectory(Arc::clone(&job.object_store)), range.start);
+        let files = SegmentObjectDirectory(Arc::clone(&job.object_store));
+        let first = range.start;
         let prefetched = vec![0; range.len()];
         let merge = SegmentMerge::new(&files, &job.segments[range])?;
         let writer = SegmentWriter::in_memory(merge.header, job.unused_generation());
@@ -352,8 +357,8 @@ impl<'a> SegmentBuilder<'a> {
     }
 
     fn location(&self) -> ObjectLocation {
-        let (first_position, generation) =
-            (self.merge.header.first_position, self.writer.generation);
+        let first_position = self.merge.header.first_position;
+        let generation = self.writer.generation;
         ObjectLocation::Segment { first_position, generation }
     }
 
@@ -426,7 +431,8 @@ impl Replica {
             lock(&segments.unreadable).clear();
         }
         let unreadable = Arc::clone(&segments.unreadable);
-        let (object_store, list) = (Arc::clone(&segments.object_store), segments.list.clone());
+        let object_store = Arc::clone(&segments.object_store);
+        let list = segments.list.clone();
         let logs = &self.applied.state().logs;
         let starts = (0..u32::try_from(logs.slot_count()).ok()?).filter_map(|slot| {
             let (_, log) = logs.get_by_slot(slot)?;
@@ -481,7 +487,8 @@ impl Replica {
             && self.propose_segment_list_with_id(&list, group_id)
             && let Some(rewrite) = &mut self.pending_rewrite
         {
-            (rewrite.version, rewrite.number) = (version, group_id.1);
+            rewrite.version = version;
+            rewrite.number = group_id.1;
         } else {
             self.pending_rewrite = None;
         }
@@ -494,7 +501,8 @@ fn copied_bytes(sorted: &SortedSegment) -> u64 {
 }
 
 pub(super) fn segment_location(sorted: &SortedSegment) -> ObjectLocation {
-    let (first_position, generation) = (sorted.header.first_position, sorted.trailer.generation);
+    let first_position = sorted.header.first_position;
+    let generation = sorted.trailer.generation;
     ObjectLocation::Segment { first_position, generation }
 }
 
@@ -512,7 +520,8 @@ mod tests {
 
     #[test]
     fn merge_prefetches_the_payloads_that_it_copies() {
-        let (mut state, payload) = (State::default(), vec![7; 100_000]);
+        let mut state = State::default();
+        let payload = vec![7; 100_000];
         for log in ["a", "b", "c"].repeat(50) {
             state.apply(&Command::Append(Append::new(log, &payload)), PayloadLocation::Memory);
         }

@@ -255,7 +255,8 @@ mod tests {
 
         /// Starts a replica, and proposes appends that each fill a segment.
         fn with_appends(count: u64) -> Self {
-            let (mut journal, payload) = (Self::new(1, JournalProfile::Database), vec![0; 400_000]);
+            let mut journal = Self::new(1, JournalProfile::Database);
+            let payload = vec![0; 400_000];
             for token in 0..count {
                 let append = Command::Append(Append::new("log", &payload));
                 journal.replica.propose(0, token, &append.into()).unwrap();
@@ -344,7 +345,8 @@ mod tests {
 
     #[test]
     fn backlog_behind_a_stalled_upload_is_limited_in_a_bucket() {
-        let (mut journal, value) = (SlowUploads::new(1, JournalProfile::Bucket), vec![0; 30_000]);
+        let mut journal = SlowUploads::new(1, JournalProfile::Bucket);
+        let value = vec![0; 30_000];
         let write = Command::SetRegister { name: "test", value: Some(&value) }.into();
         let is_rejected = (0..200).any(|token| {
             let now_ns = token * 100 * MILLISECOND_NS;
@@ -357,7 +359,8 @@ mod tests {
 
     #[test]
     fn pending_requests_take_only_their_replicas_part_of_the_backlog_in_a_bucket() {
-        let (mut journal, payload) = (SlowUploads::new(1, JournalProfile::Bucket), [0; 200]);
+        let mut journal = SlowUploads::new(1, JournalProfile::Bucket);
+        let payload = [0; 200];
         (0..3).for_each(|peer| journal.replica.add_peer(0, Peer(peer)));
         let append = Command::Append(Append::new("log", &payload)).into();
         let quarter = MAX_BACKLOG_SEGMENTS * 400_000 / 4 / payload.len() as u64;
@@ -373,7 +376,8 @@ mod tests {
 
     #[test]
     fn backlog_ends_the_wait_for_a_peer_in_a_bucket() {
-        let (mut journal, value) = (SlowUploads::new(1, JournalProfile::Bucket), vec![0; 30_000]);
+        let mut journal = SlowUploads::new(1, JournalProfile::Bucket);
+        let value = vec![0; 30_000];
         let write = Command::SetRegister { name: "test", value: Some(&value) }.into();
         let mut backlogs = Vec::new();
         for token in 0..60 {

@@ -133,9 +133,11 @@ impl ListedSegment {
     fn decode(reader: &mut ByteReader<'_>) -> Option<Self> {
         let header = SortedHeader::decode(&reader.array::<HEADER_BYTES>()?).ok()?;
         let trailer = SortedTrailer::decode(&reader.array::<TRAILER_BYTES>()?, &header)?;
-        let (is_packed, mut data_objects) = (reader.byte()? != 0, Vec::new());
+        let is_packed = reader.byte()? != 0;
+        let mut data_objects = Vec::new();
         for _ in 0..reader.varint()? {
-            let (instance, first) = (reader.varint()?, reader.varint()?);
+            let instance = reader.varint()?;
+            let first = reader.varint()?;
             data_objects.push(DataObjectRange { instance, first, last: reader.varint()? });
         }
         Some(Self { sorted: SortedSegment { header, trailer }, data_objects, is_packed })
@@ -293,7 +295,8 @@ impl SegmentTracker {
     /// cost as much as the state is large.
     fn is_full(&self, state: &State, end: JournalEnd) -> bool {
         let FreezeThresholds { entries, bytes } = self.limits;
-        let (open_entries, open_bytes) = (end.position - self.first_position, self.open_bytes.all);
+        let open_entries = end.position - self.first_position;
+        let open_bytes = self.open_bytes.all;
         let snapshot_bytes = state.estimated_metadata_bytes().max(self.state_bytes);
         let is_amortized = open_bytes + SMALL_SNAPSHOT_BYTES >= snapshot_bytes;
         open_bytes >= bytes
@@ -305,7 +308,8 @@ impl SegmentTracker {
     /// from memory.
     fn reload_list(&mut self, state: &mut State) -> Option<()> {
         let Some(register) = state.registers.get(SEGMENT_LIST_REGISTER) else { return Some(()) };
-        (self.version, self.list_bytes) = (register.version, register.value.len());
+        self.version = register.version;
+        self.list_bytes = register.value.len();
         self.list = SegmentList::decode(&register.value)?;
         if self.frozen.take_if(|_| self.list.end_position() >= self.first_position).is_some() {
             state.release_frozen();
@@ -375,7 +379,8 @@ impl SegmentTracker {
     /// Returns how many segments, beyond an ordinary frozen one, the commands in memory would fill
     /// together with `pending_bytes` of further commands.
     pub(crate) fn backlog_segments(&self, pending_bytes: u64) -> CommandVolume {
-        let (open, size) = (self.open_bytes, self.limits.bytes.max(1));
+        let open = self.open_bytes;
+        let size = self.limits.bytes.max(1);
         let frozen = self.frozen.as_ref().map(|frozen| frozen.command_bytes).unwrap_or_default();
         let count = |frozen: u64, open| (frozen.saturating_sub(size) + open + pending_bytes) / size;
         CommandVolume {
@@ -395,8 +400,8 @@ impl SegmentTracker {
         let SortedSegment { header, trailer } = segment.sorted;
         let trailer = SortedTrailer { generation, ..trailer };
         // This copies the segment only if an earlier upload still has it.
-        let (trailer_pos, mut stamped) =
-            (bytes.len() - TRAILER_BYTES, BytesMut::from(mem::take(bytes)));
+        let trailer_pos = bytes.len() - TRAILER_BYTES;
+        let mut stamped = BytesMut::from(mem::take(bytes));
         stamped[trailer_pos..].copy_from_slice(&trailer.encode(&header));
         *bytes = stamped.freeze();
         Some((SortedSegment { header, trailer }, Some(bytes.clone())))

@@ -131,7 +131,8 @@ impl SortedSegment {
         end_position: Position,
         generation: u32,
     ) -> Option<Self> {
-        let (mut bytes, mut tail) = ([0; HEADER_BYTES], Vec::new());
+        let mut bytes = [0; HEADER_BYTES];
+        let mut tail = Vec::new();
         file.read_at(0, &mut bytes).ok()?;
         let header = SortedHeader::decode(&bytes).ok()?;
         let tail_pos = file_bytes.saturating_sub(SALVAGE_SEARCH_BYTES);
@@ -170,7 +171,8 @@ impl SortedSegment {
     /// position. Otherwise, a missing segment may have covered some of those entries.
     pub(crate) fn confirms_end(&self, file: &impl ReadFile) -> bool {
         let pos = self.trailer.size_bytes - TRAILER_BYTES as u64;
-        let (end, mut bytes) = (self.trailer.end_position.to_le_bytes(), [0; TRAILER_BYTES]);
+        let end = self.trailer.end_position.to_le_bytes();
+        let mut bytes = [0; TRAILER_BYTES];
         if file.read_at(pos, &mut bytes[..end.len()]).is_ok() && bytes.starts_with(&end) {
             return true;
         }
@@ -383,7 +385,8 @@ impl<T: ReadFile> SegmentReader<T> {
             return Ok(Vec::new());
         };
         let bytes = self.read(first.start..last.end)?;
-        let (mut chunks, mut read_bytes) = (Vec::new(), 0);
+        let mut chunks = Vec::new();
+        let mut read_bytes = 0;
         for range in &ranges {
             let relative_pos = |pos: u64| usize::try_from(pos.checked_sub(first.start)?).ok();
             let bytes = || bytes.get(relative_pos(range.start)?..relative_pos(range.end)?);
@@ -720,7 +723,8 @@ fn partition_point(
     count: u32,
     predicate: impl Fn(u32) -> Result<bool, ReadError>,
 ) -> Result<u32, ReadError> {
-    let (mut low, mut high) = (0, count);
+    let mut low = 0;
+    let mut high = count;
     while low < high {
         let middle = low.midpoint(high);
         if predicate(middle)? {
@@ -751,7 +755,8 @@ impl LogInSegment {
 
     /// Returns the log's row in a following segment that has no payloads of it.
     pub(super) fn without_payloads(&self) -> Self {
-        let (summary, first_offset) = (self.summary, self.summary.next_offset);
+        let summary = self.summary;
+        let first_offset = self.summary.next_offset;
         Self { summary, first_offset, byte_range: 0..0, chunk_count: 0, retained_wal_bytes: 0 }
     }
 

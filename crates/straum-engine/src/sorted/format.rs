@@ -273,11 +273,14 @@ impl<'a> LogRowIter<'a> {
             self.next_slot.checked_add(reader.varint()?).filter(|slot| *slot < self.end_slot)?;
         let id = reader.timestamp_from_delta(self.id)?;
         let name = reader.string()?;
-        let (start_offset, live_offsets) = (reader.varint()?, reader.varint()?);
+        let start_offset = reader.varint()?;
+        let live_offsets = reader.varint()?;
         let offset_count = reader.varint()?;
-        let (start_bytes, live_bytes) = (reader.varint()?, reader.varint()?);
+        let start_bytes = reader.varint()?;
+        let live_bytes = reader.varint()?;
         let max_time_ms = reader.timestamp_from_delta(self.header.base_time_ms)?;
-        let (payload_section_bytes, chunk_count) = (reader.varint()?, reader.varint32()?);
+        let payload_section_bytes = reader.varint()?;
+        let chunk_count = reader.varint32()?;
         let retained_wal_bytes =
             if self.header.retained_wal_bytes > 0 { reader.varint()? } else { 0 };
         let check_limit = |number: u64| (number <= MAX_OFFSET).then_some(number);
@@ -464,7 +467,8 @@ pub(crate) fn read_chunk(bytes: &[u8], header: &SortedHeader, log_id: u64) -> Op
         return Chunk::from_frames(first_offset, start_bytes, time_ms, counts, reader.0)
             .map(StoredChunk::Inline);
     }
-    let (pos, crc) = (reader.varint32()?, reader.u32()?);
+    let pos = reader.varint32()?;
+    let crc = reader.u32()?;
     let end = pos.checked_add(payload_bytes).filter(|end| *end <= header.retained_wal_bytes);
     let is_valid = count > 0 && end.is_some() && payload_bytes as usize <= MAX_PAYLOAD_BYTES;
     is_valid.then_some(StoredChunk::InWal(WalChunk {

@@ -122,7 +122,8 @@ pub(crate) fn restore_items(items: &[u8], base_time_ms: u64, state: &mut State) 
             COMMITTED_OFFSET => restore_committed_offset(&mut reader, base_time_ms, state)?,
             REGISTER => {
                 let name = reader.string()?;
-                let (version, value) = (reader.varint()?, reader.length_prefixed_bytes()?);
+                let version = reader.varint()?;
+                let value = reader.length_prefixed_bytes()?;
                 state.registers.insert(name.into(), Register { version, value: value.into() });
             }
             PRODUCER => restore_producer(&mut reader, base_time_ms, state)?,
@@ -133,8 +134,9 @@ pub(crate) fn restore_items(items: &[u8], base_time_ms: u64, state: &mut State) 
                 first_object: reader.varint()?,
             }),
             COMPACTED_PREFIX => {
-                let (log_id, log_name, checkpoint) =
-                    (reader.varint()?, reader.string()?, reader.length_prefixed_bytes()?);
+                let log_id = reader.varint()?;
+                let log_name = reader.string()?;
+                let checkpoint = reader.length_prefixed_bytes()?;
                 state.compacted_prefixes.insert(
                     log_id,
                     CompactedPrefix { log_name: log_name.into(), checkpoint: checkpoint.into() },
@@ -165,7 +167,9 @@ fn restore_committed_offset(
 
 fn restore_share_partition(reader: &mut ByteReader<'_>, state: &mut State) -> Option<()> {
     let key = reader.length_prefixed_bytes().filter(|key| split_offset_key(key).is_some())?;
-    let (next_offset, mut runs, mut end) = (reader.varint()?, Vec::new(), 0_u64);
+    let next_offset = reader.varint()?;
+    let mut runs = Vec::new();
+    let mut end = 0_u64;
     for _ in 0..reader.varint()? {
         let start = end.checked_add(reader.varint()?)?;
         end = start.checked_add(reader.varint()?)?;
@@ -193,7 +197,8 @@ fn restore_producer(
 ) -> Option<()> {
     let key = (reader.varint()?, reader.varint()?);
     let epoch = u16::try_from(reader.varint()?).ok()?;
-    let (time_ms, count) = (reader.timestamp_from_delta(base_time_ms)?, reader.varint()?);
+    let time_ms = reader.timestamp_from_delta(base_time_ms)?;
+    let count = reader.varint()?;
     let mut recent = Vec::new();
     for _ in 0..count {
         recent.push(RecentAppend {

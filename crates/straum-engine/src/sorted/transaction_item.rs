@@ -82,12 +82,14 @@ pub(super) fn restore_transaction(
     base_time_ms: u64,
     state: &mut State,
 ) -> Option<()> {
-    let (id, producer) = (reader.string()?, read_producer_epoch(reader)?);
+    let id = reader.string()?;
+    let producer = read_producer_epoch(reader)?;
     let mut previous = None;
     if reader.byte()? == 1 {
         previous = Some(read_producer_epoch(reader)?);
     }
-    let (timeout_ms, number) = (reader.varint32()?, reader.varint()?);
+    let timeout_ms = reader.varint32()?;
+    let number = reader.varint()?;
     let was_committed = match reader.byte()? {
         0 => None,
         last_outcome => Some(last_outcome == 2),
@@ -115,9 +117,10 @@ pub(super) fn restore_transaction(
     }
     for _ in 0..reader.varint()? {
         let key = reader.length_prefixed_bytes().filter(|key| split_offset_key(key).is_some())?;
-        let (version, offset) = (reader.varint()?, reader.varint()?);
-        let (metadata, time_ms) =
-            (reader.length_prefixed_bytes()?.into(), reader.timestamp_from_delta(base_time_ms)?);
+        let version = reader.varint()?;
+        let offset = reader.varint()?;
+        let metadata = reader.length_prefixed_bytes()?.into();
+        let time_ms = reader.timestamp_from_delta(base_time_ms)?;
         restored.staged.insert(key.into(), (version, StoredOffset { offset, metadata, time_ms }));
     }
     state.transactions.insert(id.into(), restored);

@@ -174,7 +174,8 @@ impl<T> SegmentWriter<T> {
     /// Replaces what [`begin_log`](Self::begin_log) was told about the current log.
     pub(crate) fn update_log(&mut self, summary: LogSummary, offset_count: u64) {
         if let Some(log) = &mut self.log {
-            (log.summary, log.offset_count) = (summary, offset_count);
+            log.summary = summary;
+            log.offset_count = offset_count;
         }
     }
 

@@ -175,8 +175,8 @@ impl Log {
         if self.open.frames().len() >= CLOSE_WHEN_FROZEN_BYTES {
             self.close_open_chunk(None);
         }
-        let (closed_chunks, open_bytes) =
-            (self.closed.len() as u32, self.open.frames().len() as u32);
+        let closed_chunks = self.closed.len() as u32;
+        let open_bytes = self.open.frames().len() as u32;
         self.frozen = FrozenExtent { epoch, closed_chunks, open_bytes };
     }
 
@@ -270,7 +270,8 @@ impl Log {
     /// Like [`truncate`](Self::truncate), for offsets that probably hold no data. Those that are
     /// not in memory do not count as deleted bytes.
     pub(crate) fn truncate_gap(&mut self, before: Offset, flushing_epoch: Option<u32>) {
-        let (start_bytes, is_estimate) = (self.start_bytes, before < self.first_offset_in_memory());
+        let start_bytes = self.start_bytes;
+        let is_estimate = before < self.first_offset_in_memory();
         self.truncate(before, flushing_epoch);
         if is_estimate {
             self.start_bytes = start_bytes;

@@ -427,7 +427,8 @@ impl LogTable {
         let slots = self.last_appended.iter().copied();
         self.pending_advances.extend(slots.filter_map(|slot| {
             let log = &self.slots.get(slot as usize)?.as_ref()?.log;
-            let (from, high_watermark) = (log.high_watermark, log.next_offset());
+            let from = log.high_watermark;
+            let high_watermark = log.next_offset();
             Some(WatermarkAdvance { sync, slot, id: log.id, from, high_watermark })
         }));
         sync

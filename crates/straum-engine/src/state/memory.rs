@@ -162,8 +162,8 @@ impl Footprint<Arc<str>> for Transaction {
 impl State {
     #[inline]
     pub(crate) fn size(&self) -> StateSize {
-        let (producer_bytes, transactional_id_bytes) =
-            (self.producers.bytes(), self.transactions.bytes());
+        let producer_bytes = self.producers.bytes();
+        let transactional_id_bytes = self.transactions.bytes();
         let open_transaction_bytes =
             self.topics.transaction_bytes + self.logs.unstable.open_count() * TRANSACTION_LOG_BYTES;
         let bytes = (self.topics.total_partitions + self.logs.other_count) * LOG_BYTES
@@ -237,7 +237,8 @@ impl State {
 
     /// See [`Engine::transaction_growth`](crate::Engine::transaction_growth).
     pub(crate) fn transaction_growth(&self, batch: &WriteBatch) -> TransactionGrowth {
-        let (mut growth, mut added) = (TransactionGrowth::default(), [0; 3]);
+        let mut growth = TransactionGrowth::default();
+        let mut added = [0; 3];
         let unknown = Transaction::default();
         for command in batch.commands() {
             let id = match command {

@@ -216,8 +216,10 @@ impl SharePartition {
         max_in_flight: u64,
         allowance: u64,
     ) -> Result<(), Outcome> {
-        let (mut next_offset, mut in_flight) = (self.next_offset, self.in_flight);
-        let (mut acquired, mut result) = (0_u64, Ok(()));
+        let mut next_offset = self.next_offset;
+        let mut in_flight = self.in_flight;
+        let mut acquired = 0_u64;
+        let mut result = Ok(());
         let affordable = self.affordable_count(allowance);
         // Beyond the budget, no record may be passed over, since that would split its run.
         // One is affordable only if all runs are available, so the search ends at the first.
@@ -266,7 +268,8 @@ impl SharePartition {
         lock: Option<&Arc<ShareLock>>,
         rules: DeliveryRules,
     ) -> Outcome {
-        let (mut changed, mut exhausted) = (0_u64, 0_u64);
+        let mut changed = 0_u64;
+        let mut exhausted = 0_u64;
         for (offsets, transition) in ranges {
             let mut runs = self.take(&offsets);
             if transition == Transition::Acquire(0) {
@@ -595,11 +598,15 @@ mod tests {
 
     #[test]
     fn runs_match_a_model_of_single_records_and_survive_a_snapshot() {
-        let (mut state, mut rng) = (State::default(), fastrand::Rng::with_seed(1));
-        let (mut model, mut buffer, mut successes) = (Model::default(), Vec::new(), 0);
+        let mut state = State::default();
+        let mut rng = fastrand::Rng::with_seed(1);
+        let mut model = Model::default();
+        let mut buffer = Vec::new();
+        let mut successes = 0;
         apply(&mut state, ShareAction::Seek { offset: 0, if_absent: true });
         for _ in 0..30_000 {
-            let (session, has_dead_letter_queue) = (rng.u64(..2), rng.bool());
+            let session = rng.u64(..2);
+            let has_dead_letter_queue = rng.bool();
             let rules =
                 DeliveryRules { delivery_limit: 3, has_dead_letter_queue, max_in_flight: 24 };
             let lock =
@@ -636,7 +643,8 @@ mod tests {
                     "{list:?}"
                 );
                 if is_allowed {
-                    (model, successes) = (changed, successes + 1);
+                    model = changed;
+                    successes = successes + 1;
                 }
             }
             let (key, share) = state.shares.range(..).next().unwrap();
@@ -656,7 +664,8 @@ mod tests {
             );
             assert_eq!(share.start_offset(start), retained.next().unwrap_or(model.next_offset));
             // A restore merges equal neighbors, so this also shows that there are none.
-            let (mut item, mut restored) = (Vec::new(), State::default());
+            let mut item = Vec::new();
+            let mut restored = State::default();
             put_share_partition(key, share, &mut item);
             restore_items(&item, 0, &mut restored).unwrap();
             restored.rebuild_topic_indexes();
@@ -668,7 +677,8 @@ mod tests {
 
     #[test]
     fn dead_letters_are_appended_once_and_only_with_the_state_change() {
-        let (mut state, mut buffer) = (State::default(), Vec::new());
+        let mut state = State::default();
+        let mut buffer = Vec::new();
         let rules =
             DeliveryRules { delivery_limit: 2, has_dead_letter_queue: true, max_in_flight: 9 };
         apply(&mut state, ShareAction::Seek { offset: 0, if_absent: false });

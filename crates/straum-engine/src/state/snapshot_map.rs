@@ -263,7 +263,8 @@ mod tests {
                     }
                     MapOp::Remove(key) => prop_assert_eq!(map.remove(&key), model.remove(&key).is_some()),
                     MapOp::Update(key, value) => {
-                        let (changed, expected) = (map.get_mut(&key), model.get_mut(&key));
+                        let changed = map.get_mut(&key);
+                        let expected = model.get_mut(&key);
                         prop_assert_eq!(changed.is_some(), expected.is_some());
                         changed.into_iter().chain(expected).for_each(|old| *old = value);
                     }

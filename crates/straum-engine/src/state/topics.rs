@@ -33,7 +33,8 @@ pub struct StoredTopic<'a> {
 impl<'a> StoredTopic<'a> {
     fn decode(register: &'a Register) -> Option<Self> {
         let mut reader = ByteReader(&register.value);
-        let (id, partitions) = (u128::from_le_bytes(reader.array()?), reader.u32()?);
+        let id = u128::from_le_bytes(reader.array()?);
+        let partitions = reader.u32()?;
         Some(Self { version: register.version, id, partitions, metadata: reader.0 })
     }
 }
@@ -218,18 +219,21 @@ mod tests {
 
     #[test]
     fn maintained_indexes_match_rebuilt_indexes() {
-        let (mut state, mut rng) = (State::default(), fastrand::Rng::with_seed(1));
+        let mut state = State::default();
+        let mut rng = fastrand::Rng::with_seed(1);
         for step in 0..20_000 {
-            let (id, producer) = (rng.u8(..2), rng.u8(..2));
-            let (register, group) =
-                (["topic/a", "topic/b"][usize::from(id)], ["g", "h"][rng.usize(..2)]);
+            let id = rng.u8(..2);
+            let producer = rng.u8(..2);
+            let register = ["topic/a", "topic/b"][usize::from(id)];
+            let group = ["g", "h"][rng.usize(..2)];
             let (id, log) = (id.into(), &*partition_log(id.into(), rng.u32(..2)));
-            let (transactional_id, new_producer_id) =
-                (["t", "u"][usize::from(producer)], producer.into());
+            let transactional_id = ["t", "u"][usize::from(producer)];
+            let new_producer_id = producer.into();
             let producer = ProducerEpoch { id: new_producer_id, epoch: 0 };
             let issuer = TransactionalProducer { transactional_id, producer, transaction: 0 };
-            let (offset, metadata, mode) =
-                (1, &[0; 40][..rng.usize(..40)], OffsetCommitMode::Overwrite);
+            let offset = 1;
+            let metadata = &[0; 40][..rng.usize(..40)];
+            let mode = OffsetCommitMode::Overwrite;
             let mut buffer = Vec::new();
             let ranges = ShareRanges::encode(&[(0..2, Transition::Acquire(0))], &mut buffer);
             let rules = DeliveryRules { max_in_flight: 2, ..DeliveryRules::default() };

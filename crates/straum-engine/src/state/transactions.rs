@@ -247,7 +247,8 @@ impl State {
             Some(_) => return Outcome::Fenced,
         }
         next.was_committed = None;
-        (next.timeout_ms, next.updated_at_ms) = (timeout_ms, self.time_ms);
+        next.timeout_ms = timeout_ms;
+        next.updated_at_ms = self.time_ms;
         let producer = next.producer;
         self.put_transaction(id, next);
         Outcome::ProducerAssigned(producer)
@@ -397,7 +398,8 @@ impl State {
             return Outcome::NotInTransaction;
         }
         self.last_version += 1;
-        let (now_ms, version) = (self.time_ms, self.last_version);
+        let now_ms = self.time_ms;
+        let version = self.last_version;
         let key: Box<[u8]> = offset_key(group, log).into();
         let stored_offset = StoredOffset { offset, metadata: metadata.into(), time_ms: now_ms };
         let id = self.shared_id(issuer.transactional_id);

@@ -60,7 +60,8 @@ fn copy(from: &Location, to: &Location) -> Result<u64, AdminError> {
 /// A journal with its workload, at a location.
 fn populate(is_bucket: bool, seed: u64, entries: usize) -> (Location, Journal, Workload) {
     let location = Location::new(is_bucket, &Files::new());
-    let (mut journal, mut workload) = (location.start(true).unwrap(), Workload::new(seed));
+    let mut journal = location.start(true).unwrap();
+    let mut workload = Workload::new(seed);
     workload.run(&mut journal, entries);
     (location, journal, workload)
 }
@@ -84,7 +85,8 @@ fn harms(
         flipped[pos] ^= 1 << rng.u8(..8);
         harms.push((format!("flipped at {pos}"), Some(flipped)));
     }
-    let (mut zeroed, pos) = (bytes.to_vec(), rng.usize(..used));
+    let mut zeroed = bytes.to_vec();
+    let pos = rng.usize(..used);
     zeroed[pos..used.min(pos + 300)].fill(0);
     harms.push((format!("zeroed from {pos}"), Some(zeroed)));
     harms.extend(older.map(|older| ("rolled back".to_owned(), Some(older.clone()))));
@@ -110,7 +112,8 @@ fn check_corrupt(
     is_last_file: bool,
     may_stay_open: bool,
 ) -> Verdict {
-    let (before, mut report) = (location.files(), verify(location));
+    let before = location.files();
+    let mut report = verify(location);
     assert!(location.files() == before, "verifying has modified the storage");
     let trial = Location::new(location.is_bucket(), &before);
     let served = trial.start(false).map(|journal| journal.contents());
@@ -182,7 +185,8 @@ fn run_campaign(is_bucket: bool) {
         let older = location.files();
         workload.run(&mut journal, 5);
         journal.shut_down();
-        let (expected, files) = (journal.contents(), location.files());
+        let expected = journal.contents();
+        let files = location.files();
         drop(journal);
         assert_eq!(verify(&location).damage, []);
         let is_journal = |name: &&String| name.starts_with("entry/") || name.contains(".wal");
@@ -237,7 +241,8 @@ fn campaign_with_several_corrupt_files() {
         let mut rng = fastrand::Rng::with_seed(seed);
         let (location, mut journal, _) = populate(is_bucket, seed, 40 + rng.usize(..30));
         journal.shut_down();
-        let (expected, intact) = (journal.contents(), location.files());
+        let expected = journal.contents();
+        let intact = location.files();
         drop(journal);
         let last_file = intact
             .keys()
@@ -267,7 +272,8 @@ fn campaign_with_retries_and_lost_entries() {
     for seed in 0..10 * seeds {
         let (location, mut journal, mut workload) = populate(true, seed, 0);
         workload.run_with_retries(&mut journal, 12);
-        let (expected, intact) = (journal.contents(), location.files());
+        let expected = journal.contents();
+        let intact = location.files();
         let entries: Vec<_> = intact.keys().filter(|name| name.starts_with("entry/")).collect();
         let entries = &entries[entries.len() - 14..entries.len() - 2];
         // Nothing confirms an entry between two lost ones.
@@ -287,13 +293,15 @@ fn campaign_with_compaction() {
     let seeds: u64 = std::env::var("STRAUM_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
     // Seed 96 loses the end of a transaction, and only a rewritten segment shows that.
     for seed in (0..seeds + 2).chain([96]).collect::<BTreeSet<_>>() {
-        let (mut rng, is_bucket) = (fastrand::Rng::with_seed(seed), seed % 3 == 2);
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let is_bucket = seed % 3 == 2;
         let (location, mut journal, mut workload) = populate(is_bucket, seed, 0);
         // Every record so far, and whether it is committed.
         let mut history = BTreeMap::new();
         for step in 0..30 {
             workload.run(&mut journal, rng.usize(..5));
-            let (contents, log) = (journal.contents(), &workload.random_log());
+            let contents = journal.contents();
+            let log = &workload.random_log();
             history.extend(contents.records().map(|(key, payload)| {
                 (key.clone(), (payload.clone(), contents.is_committed(key)))
             }));
@@ -305,7 +313,8 @@ fn campaign_with_compaction() {
             }
             journal.finish_maintenance();
             journal.shut_down();
-            let (expected, intact) = (journal.contents(), location.files());
+            let expected = journal.contents();
+            let intact = location.files();
             let newest =
                 |kind, count| intact.iter().rev().filter(move |it| it.0.contains(kind)).take(count);
             let newest = (newest(".wal", 1).chain(newest(".sorted", 1)))
@@ -336,7 +345,8 @@ fn campaign_on_backups() {
     let seeds: u64 = std::env::var("STRAUM_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
     for seed in 0..seeds {
         let (source, mut journal, mut workload) = populate(false, seed, 0);
-        let (mut files, mut previous) = (Files::new(), Contents::default());
+        let mut files = Files::new();
+        let mut previous = Contents::default();
         for run in 0..3 {
             workload.run(&mut journal, 10);
             journal.compact(&topic_log(1, 0), run);
@@ -351,7 +361,8 @@ fn campaign_on_backups() {
                 if is_complete {
                     files.extend(backup.files());
                     check_loss_of_newest_segments(&Location::new(true, &files), 7, versions);
-                    (files, previous) = (backup.files(), current);
+                    files = backup.files();
+                    previous = current;
                     break;
                 }
             }
@@ -381,7 +392,8 @@ fn mirrored_directory_shows_that_it_has_lost_the_segments_of_its_last_run() {
 #[test]
 fn interrupted_run_does_not_hide_that_a_mirror_has_lost_the_snapshots_before_it() {
     let (source, mut journal, mut workload) = populate(false, 3, 0);
-    let (backup, mut mirror) = (Location::new(true, &Files::new()), Files::new());
+    let backup = Location::new(true, &Files::new());
+    let mut mirror = Files::new();
     for _ in 0..2 {
         workload.run(&mut journal, 10);
         copy(&source, &backup).unwrap();
@@ -542,7 +554,8 @@ fn lost_entry_costs_only_its_own_records() {
 #[test]
 fn recovered_topic_gets_an_unused_name() {
     let name = format!("recovered-{:032x}", 8);
-    let (other, lost) = ((&*format!("topic/{name}"), 7), ("topic/LOST", 8));
+    let other = (&*format!("topic/{name}"), 7);
+    let lost = ("topic/LOST", 8);
     for topics in [[other, lost], [lost, other]] {
         let (location, mut journal, _) = populate(true, 1, 0);
         for (register, id) in topics {
@@ -566,7 +579,9 @@ fn recovered_topic_gets_an_unused_name() {
 #[test]
 fn lost_acquisition_costs_neither_later_acknowledgements_nor_dead_letters() {
     let (location, mut journal, _) = populate(false, 1, 0);
-    let (log, queue, mut buffer) = (&topic_log(1, 0), &topic_log(1, 1), Vec::new());
+    let log = &topic_log(1, 0);
+    let queue = &topic_log(1, 1);
+    let mut buffer = Vec::new();
     (0..2).for_each(|_| _ = journal.append(log, b"p0"));
     let rules = DeliveryRules { delivery_limit: 5, has_dead_letter_queue: true, max_in_flight: 9 };
     let share = |action| Command::Share(ShareCommand { group: "g", log, action });
@@ -602,7 +617,8 @@ fn lost_acquisition_costs_neither_later_acknowledgements_nor_dead_letters() {
 #[test]
 fn records_before_the_first_known_acquisition_are_offered_again_if_the_seek_is_lost() {
     let (location, mut journal, _) = populate(false, 1, 0);
-    let (log, mut buffer) = (&topic_log(1, 0), Vec::new());
+    let log = &topic_log(1, 0);
+    let mut buffer = Vec::new();
     (0..8).for_each(|_| _ = journal.append(log, b"p0"));
     let rules = DeliveryRules { delivery_limit: 5, has_dead_letter_queue: false, max_in_flight: 9 };
     for (member, offsets) in [("LOST", 0..7), ("m", 7..8)] {
@@ -677,7 +693,9 @@ fn copies_are_equal_and_incremental_between_all_kinds_of_storage() {
 fn share_partitions_survive_snapshots_copies_and_repairs() {
     for is_bucket in [false, true] {
         let (source, mut journal, mut workload) = populate(is_bucket, 3, 0);
-        let (mut rng, mut buffer, log) = (fastrand::Rng::with_seed(1), Vec::new(), topic_log(1, 0));
+        let mut rng = fastrand::Rng::with_seed(1);
+        let mut buffer = Vec::new();
+        let log = topic_log(1, 0);
         for _ in 0..150 {
             let command = shares::random_command(&mut rng, journal.engine(), &log, &mut buffer);
             journal.write(&[command]);
@@ -686,8 +704,8 @@ fn share_partitions_survive_snapshots_copies_and_repairs() {
         journal.shut_down();
         let expected = shares::observe(journal.engine());
         assert_ne!(expected.1[1], 0, "records are in flight");
-        let (restarted, backup) =
-            (Location::new(is_bucket, &source.files()), Location::new(!is_bucket, &Files::new()));
+        let restarted = Location::new(is_bucket, &source.files());
+        let backup = Location::new(!is_bucket, &Files::new());
         copy(&source, &backup).unwrap();
         let repaired = Location::new(is_bucket, &source.files());
         repair(&repaired);
@@ -701,7 +719,8 @@ fn share_partitions_survive_snapshots_copies_and_repairs() {
 #[test]
 fn groups_of_a_topic_whose_deletion_is_lost_skip_no_new_records() {
     let (location, mut journal, _) = populate(false, 1, 0);
-    let (log, action) = (&topic_log(1, 0), ShareAction::Seek { offset: 1 << 40, if_absent: false });
+    let log = &topic_log(1, 0);
+    let action = ShareAction::Seek { offset: 1 << 40, if_absent: false };
     (0..3).for_each(|_| _ = journal.append(log, b"p0"));
     let mode = OffsetCommitMode::Overwrite;
     for (group, offset) in [("c", 3), ("unset", u64::MAX)] {
@@ -767,7 +786,8 @@ fn interrupted_copy_is_refused_and_can_be_resumed_or_rolled_back() {
     copy(&source, &first).unwrap();
     let old = journal.contents();
     workload.run(&mut journal, 30);
-    let (new, mut refusals) = (journal.contents(), 0);
+    let new = journal.contents();
+    let mut refusals = 0;
     let clone = Location::new(false, &Files::new());
     copy(&source, &clone).unwrap();
     for (files, previous) in [(Files::new(), None), (first.files(), Some(&old))] {
@@ -967,7 +987,8 @@ fn first_copy_without_a_segment_does_not_pass_for_an_empty_journal() {
     let (source, journal, _) = populate(false, 5, 10);
     // In a directory, an anchor takes two WAL segments.
     for (is_bucket, file_count) in [(true, 1), (false, 1), (false, 2)] {
-        let (backup, marked) = (Location::new(is_bucket, &Files::new()), OnceLock::new());
+        let backup = Location::new(is_bucket, &Files::new());
+        let marked = OnceLock::new();
         let progress = |_, _| _ = marked.get_or_init(|| backup.files());
         admin::copy(&source.storage(), &backup.storage(), &format(), &[], &progress).unwrap();
         let mut files = marked.into_inner().unwrap();
@@ -992,7 +1013,8 @@ fn copy_of_a_copy_catches_up_after_the_two_have_overlapped() {
     let (source, mut journal, mut workload) = populate(false, 5, 10);
     let [backup, second] = [true, false].map(|is_bucket| Location::new(is_bucket, &Files::new()));
     copy(&source, &backup).unwrap();
-    let (old, mut overlapped) = (journal.contents(), backup.files());
+    let old = journal.contents();
+    let mut overlapped = backup.files();
     workload.run(&mut journal, 10);
     copy(&source, &backup).unwrap();
     // The segments were listed before this run, and the entries are read after it.
@@ -1039,7 +1061,8 @@ fn interrupted_repair_can_be_run_again() {
 #[test]
 fn interrupted_repair_keeps_the_end_of_an_empty_log() {
     let (location, mut journal, _) = populate(true, 12, 0);
-    let (log, filler) = (&topic_log(1, 0), &topic_log(2, 0));
+    let log = &topic_log(1, 0);
+    let filler = &topic_log(2, 0);
     journal.append(log, b"p0 LOST");
     journal.write(&[Command::Truncate { log, before: 1 }]);
     while !location.files().keys().any(|name| name.starts_with("segment/")) {
@@ -1070,7 +1093,8 @@ fn interrupted_repair_replays_the_entries_of_corrupt_segments_again() {
 #[test]
 fn interrupted_repair_keeps_the_snapshot_of_a_segment_with_a_corrupt_trailer() {
     let (location, journal, _) = populate(true, 14, 50);
-    let (mut files, newest) = (location.files(), journal.listed_segments().pop().unwrap());
+    let mut files = location.files();
+    let newest = journal.listed_segments().pop().unwrap();
     *files.get_mut(&newest).unwrap().last_mut().unwrap() ^= 1;
     files.remove(&newest.replace("segment", "entry")[..26]).unwrap();
     check_interrupted_repairs(&files);
@@ -1082,7 +1106,8 @@ fn entries_make_up_for_a_truncated_segment_that_had_the_only_snapshot() {
     while journal.listed_segments().len() < 2 {
         journal.append(&topic_log(1, 0), b"p0");
     }
-    let (mut files, listed) = (location.files(), journal.listed_segments());
+    let mut files = location.files();
+    let listed = journal.listed_segments();
     let older = files.get_mut(&listed[0]).unwrap();
     let snapshot = older.windows(8).rposition(|window| window == b"topic/t1").unwrap();
     older[snapshot] ^= 1;
@@ -1097,7 +1122,8 @@ fn entries_make_up_for_a_truncated_segment_that_had_the_only_snapshot() {
 
 #[test]
 fn interrupted_repair_keeps_the_segments_of_a_restore() {
-    let (source, restored) = (populate(false, 12, 10).0, Location::new(true, &Files::new()));
+    let source = populate(false, 12, 10).0;
+    let restored = Location::new(true, &Files::new());
     copy(&source, &restored).unwrap();
     restored.start(false).unwrap().shut_down();
     check_interrupted_repairs(&without_newest_segments(&restored, 2).files());
@@ -1124,7 +1150,8 @@ fn check_interrupted_repairs(files: &Files) {
 #[test]
 fn transient_read_error_does_not_change_the_result_of_a_repair() {
     let (source, mut journal, _) = populate(false, 12, 0);
-    let (log, backup) = (&topic_log(1, 0), Location::new(true, &Files::new()));
+    let log = &topic_log(1, 0);
+    let backup = Location::new(true, &Files::new());
     for is_commit in [false, true, true] {
         let issuer = current_issuer(&journal);
         journal.append(&topic_log(2, 0), b"p0");
@@ -1157,7 +1184,8 @@ fn repair_of_a_directory_is_atomic() {
     compact(&mut journal, &topic_log(1, 0));
     journal.shut_down();
     let uninterrupted = corrupt_at(&location, &newest, b"topic/t1");
-    let (before, report) = (uninterrupted.files(), verify(&uninterrupted));
+    let before = uninterrupted.files();
+    let report = verify(&uninterrupted);
     repair(&uninterrupted);
     let after = uninterrupted.files();
     for name in after.keys().filter(|it| !before.contains_key(*it) && !it.contains('/')) {
@@ -1234,7 +1262,8 @@ fn backup_is_continued_only_until_the_next_repair_of_its_source() {
 fn copy_refuses_a_placeholder_that_spans_the_end_of_the_backup() {
     let (base, journal, _) = populate(false, 8, 10);
     drop(journal);
-    let (log, placeholder) = (&topic_log(1, 0), format().placeholder);
+    let log = &topic_log(1, 0);
+    let placeholder = format().placeholder;
     for is_truncated in [false, true] {
         let [source, repaired] = [(); 2].map(|()| Location::new(false, &base.files()));
         let backup = Location::new(false, &Files::new());
@@ -1311,7 +1340,8 @@ fn copy_and_repair_survive_the_loss_of_their_snapshots() {
 /// Replaces all payloads of a log by one.
 fn compact(journal: &mut Journal, log: &str) {
     let bounds = journal.engine().bounds(log).unwrap();
-    let (id, end) = (bounds.id, bounds.next_offset);
+    let id = bounds.id;
+    let end = bounds.next_offset;
     let prefix = &format!("{log}{COMPACTED_PREFIX}{end}");
     let count = end.try_into().unwrap();
     journal.write(&[Command::Append(Append { count, ..Append::new(prefix, b"p0 compacted") })]);
@@ -1322,8 +1352,10 @@ fn compact(journal: &mut Journal, log: &str) {
 #[test]
 fn compacted_records_survive_the_loss_of_the_newest_segment_or_are_reported() {
     let (location, mut journal, _) = populate(false, 14, 0);
-    let (log, filler) = (&topic_log(1, 0), &topic_log(2, 0));
-    let (mut kept, mut reported) = (0, 0);
+    let log = &topic_log(1, 0);
+    let filler = &topic_log(2, 0);
+    let mut kept = 0;
+    let mut reported = 0;
     for step in 0..90 {
         let offset = journal.append(filler, &[b'p'; 200]);
         journal.write(&[Command::Truncate { log: filler, before: offset }]);
@@ -1426,7 +1458,8 @@ fn write_that_conflicted_with_a_deletion_stays_rejected() {
 
 #[test]
 fn deletion_that_conflicted_with_a_lost_entry_is_reported() {
-    let (register, log) = ("topic/kept", &topic_log(8, 0));
+    let register = "topic/kept";
+    let log = &topic_log(8, 0);
     let prefix = &format!("{log}{COMPACTED_PREFIX}1");
     let put_topic = |metadata| {
         [Command::PutTopic { register, id: 8, partitions: 1, max_total_partitions: 99, metadata }]
@@ -1451,7 +1484,8 @@ fn deletion_that_conflicted_with_a_lost_entry_is_reported() {
 
 #[test]
 fn journal_that_ends_inside_an_unreadable_segment_has_unknown_losses() {
-    let (original, restored) = (populate(true, 14, 0).0, Location::new(true, &Files::new()));
+    let original = populate(true, 14, 0).0;
+    let restored = Location::new(true, &Files::new());
     copy(&original, &restored).unwrap();
     let check_with_all_entries = |mut files: Files| {
         files.iter_mut().rfind(|it| it.0.starts_with("segment/")).unwrap().1.truncate(9);
@@ -1476,7 +1510,8 @@ fn journal_that_ends_inside_an_unreadable_segment_has_unknown_losses() {
 #[test]
 fn compacted_log_survives_the_loss_of_both_snapshots_of_a_restore() {
     let (source, mut journal, _) = populate(false, 14, 0);
-    let (log, restored) = (&topic_log(1, 0), Location::new(true, &Files::new()));
+    let log = &topic_log(1, 0);
+    let restored = Location::new(true, &Files::new());
     journal.append(log, b"p0");
     compact(&mut journal, log);
     copy(&source, &restored).unwrap();
@@ -1527,7 +1562,8 @@ fn abandoned_compaction_does_not_replace_a_log_with_a_lost_payload() {
 #[test]
 fn lost_truncation_does_not_expose_aborted_records() {
     let (location, mut journal, _) = populate(true, 12, 0);
-    let (log, transactional_id) = (&topic_log(1, 0), "x");
+    let log = &topic_log(1, 0);
+    let transactional_id = "x";
     let producer = journal.engine().transaction(transactional_id).unwrap().producer;
     let sequence = ProducerSequence { id: producer.id, epoch: producer.epoch, first_sequence: 0 };
     let append = Append::new(log, b"d\x01 aborted");
@@ -1592,7 +1628,8 @@ fn last_append_that_a_lost_entry_invalidates_is_reported() {
 fn second_repair_does_not_restore_aborted_records() {
     for commits_later in [false, true] {
         let (location, mut journal, _) = populate(true, 12, 0);
-        let (log, issuer) = (&topic_log(1, 0), current_issuer(&journal));
+        let log = &topic_log(1, 0);
+        let issuer = current_issuer(&journal);
         journal.write(&[first_append(issuer, log, b"d\x01 aborted")]);
         (0..12).for_each(|_| _ = journal.append(log, b"p0 plain"));
         if commits_later {
@@ -1653,7 +1690,8 @@ fn start_does_not_need_the_data_object_of_a_deleted_payload() {
 /// Returns a backup whose third copy was interrupted, its source, and the contents of its second.
 fn interrupted_backup(is_bucket: bool) -> (Location, Location, Contents) {
     let (source, mut journal, _) = populate(false, 12, 0);
-    let (backup, files) = (Location::new(is_bucket, &Files::new()), OnceLock::new());
+    let backup = Location::new(is_bucket, &Files::new());
+    let files = OnceLock::new();
     for _ in 0..2 {
         journal.append(&topic_log(1, 0), b"p0");
         copy(&source, &backup).unwrap();
@@ -1669,7 +1707,8 @@ fn interrupted_backup(is_bucket: bool) -> (Location, Location, Contents) {
 fn rollback_keeps_a_transaction_that_spans_the_loss_of_an_earlier_repair() {
     for is_bucket in [false, true] {
         let (source, mut journal, _) = populate(false, 12, 0);
-        let (log, issuer) = (&topic_log(1, 0), current_issuer(&journal));
+        let log = &topic_log(1, 0);
+        let issuer = current_issuer(&journal);
         journal.write(&[first_append(issuer, log, b"d\x01"), end_transaction(issuer, false)]);
         let index = &format!("{log}\0aborted");
         journal.write(&[
@@ -1680,7 +1719,8 @@ fn rollback_keeps_a_transaction_that_spans_the_loss_of_an_earlier_repair() {
         journal.write(&[first_append(issuer, log, b"d\x01 committed")]);
         journal.append(log, &format().placeholder);
         journal.write(&[end_transaction(issuer, true)]);
-        let (backup, files) = (Location::new(is_bucket, &Files::new()), OnceLock::new());
+        let backup = Location::new(is_bucket, &Files::new());
+        let files = OnceLock::new();
         copy(&source, &backup).unwrap();
         journal.append(log, b"p0");
         let progress = |_, _| _ = files.get_or_init(|| backup.files());
@@ -1740,7 +1780,9 @@ fn placeholder_does_not_span_the_last_stable_offset() {
 fn fenced_commit_does_not_replace_a_lost_abort() {
     for lost_entries in [1, 2] {
         let (mut location, mut journal, _) = populate(true, 12, 0);
-        let (log, other, transactional_id) = (&topic_log(1, 0), &topic_log(2, 1), "x");
+        let log = &topic_log(1, 0);
+        let other = &topic_log(2, 1);
+        let transactional_id = "x";
         let producer = journal.engine().transaction(transactional_id).unwrap().producer;
         let sequence =
             ProducerSequence { id: producer.id, epoch: producer.epoch, first_sequence: 0 };
@@ -1783,7 +1825,8 @@ fn fenced_commit_does_not_replace_a_lost_abort() {
 #[test]
 fn fenced_commit_does_not_commit_offsets_after_an_earlier_transaction_is_lost() {
     let (location, mut journal, _) = populate(true, 12, 0);
-    let (log, other) = (&topic_log(1, 0), &topic_log(2, 1));
+    let log = &topic_log(1, 0);
+    let other = &topic_log(2, 1);
     let issuer = current_issuer(&journal);
     journal.write(&[first_append(issuer, other, b"d\x01 LOST")]);
     journal.write(&[end_transaction(issuer, false)]);
@@ -1806,18 +1849,21 @@ fn fenced_commit_does_not_commit_offsets_after_an_earlier_transaction_is_lost() 
 #[test]
 fn fenced_commit_does_not_commit_offsets_after_its_only_append_is_discarded() {
     let (location, mut journal, _) = populate(true, 12, 0);
-    let (log, transactional_id) = (&topic_log(1, 0), "x");
+    let log = &topic_log(1, 0);
+    let transactional_id = "x";
     let producer = journal.engine().transaction(transactional_id).unwrap().producer;
     let issuer = TransactionalProducer { transactional_id, producer, transaction: 0 };
     let end = |is_commit, control_record| {
-        let (bumps_epoch, new_producer_id) = (true, 9);
+        let bumps_epoch = true;
+        let new_producer_id = 9;
         let end =
             TransactionEnd { issuer, is_commit, bumps_epoch, new_producer_id, control_record };
         Command::EndTransaction(end)
     };
     journal.write(&[end(false, b"a\x01 LOST")]);
     let sequence = ProducerSequence { id: producer.id, epoch: producer.epoch, first_sequence: 0 };
-    let (producer, transaction) = (Some(sequence), Some(0));
+    let producer = Some(sequence);
+    let transaction = Some(0);
     journal.write(&[Command::Append(Append {
         producer,
         transaction,
@@ -1837,7 +1883,8 @@ fn fenced_commit_does_not_commit_offsets_after_its_only_append_is_discarded() {
 #[test]
 fn discarded_entry_does_not_set_the_first_offset_of_a_transaction() {
     let (location, mut journal, _) = populate(true, 12, 0);
-    let (log, transactional_id) = (&topic_log(1, 0), "x");
+    let log = &topic_log(1, 0);
+    let transactional_id = "x";
     let producer = journal.engine().transaction(transactional_id).unwrap().producer;
     let append = |id, first_sequence, payload| Append {
         producer: Some(ProducerSequence { id, epoch: producer.epoch, first_sequence }),
@@ -1864,7 +1911,8 @@ fn discarded_entry_does_not_set_the_first_offset_of_a_transaction() {
 #[test]
 fn fenced_append_in_the_last_entry_does_not_move_a_payload() {
     let (location, mut journal, _) = populate(true, 12, 0);
-    let (log, transactional_id) = (&topic_log(1, 0), "x");
+    let log = &topic_log(1, 0);
+    let transactional_id = "x";
     let state = journal.engine().transaction(transactional_id).unwrap();
     let zombie = state.producer;
     let fence = Command::InitProducer {
@@ -1886,7 +1934,8 @@ fn fenced_append_in_the_last_entry_does_not_move_a_payload() {
 #[test]
 fn retry_does_not_take_the_offset_of_a_payload_that_a_lost_entry_invalidates() {
     let (location, mut journal, _) = populate(true, 12, 0);
-    let (log, transactional_id) = (&topic_log(1, 0), "x");
+    let log = &topic_log(1, 0);
+    let transactional_id = "x";
     let idempotent = Command::Append(Append {
         producer: Some(ProducerSequence { id: 77, epoch: 0, first_sequence: 0 }),
         ..Append::new(log, b"p0 once")
@@ -1924,14 +1973,16 @@ fn retry_does_not_take_the_offset_of_a_payload_that_a_lost_entry_invalidates() {
 fn retry_does_not_make_up_for_a_control_record_or_for_the_earlier_of_two_lost_entries() {
     for is_transaction in [true, false] {
         let (location, mut journal, _) = populate(true, 12, 0);
-        let (log, other, transactional_id) = (&topic_log(1, 0), &topic_log(2, 1), "x");
+        let log = &topic_log(1, 0);
+        let other = &topic_log(2, 1);
+        let transactional_id = "x";
         let producer = journal.engine().transaction(transactional_id).unwrap().producer;
         let sequence = |id, epoch| Some(ProducerSequence { id, epoch, first_sequence: 0 });
         let retried =
             Command::Append(Append { producer: sequence(77, 0), ..Append::new(log, b"p0 once") });
         let transactional = |log| {
-            let (producer, append) =
-                (sequence(producer.id, producer.epoch), Append::new(log, b"d\x01"));
+            let producer = sequence(producer.id, producer.epoch);
+            let append = Append::new(log, b"d\x01");
             Command::Append(Append { producer, transaction: Some(0), ..append })
         };
         let lost = Command::SetRegister { name: "LOST", value: None };
@@ -2080,7 +2131,8 @@ fn corrupt_trailer_loses_nothing_although_no_register_has_the_last_version() {
 #[test]
 fn corrupt_trailer_does_not_take_the_last_version_below_a_lock() {
     let (location, mut journal, _) = populate(false, 1, 0);
-    let (log, mut buffer) = (&topic_log(1, 0), Vec::new());
+    let log = &topic_log(1, 0);
+    let mut buffer = Vec::new();
     let share = |action| Command::Share(ShareCommand { group: "g", log, action });
     let rules = DeliveryRules { delivery_limit: 5, has_dead_letter_queue: false, max_in_flight: 9 };
     let ranges = ShareRanges::encode(&[(0..1, Transition::Acquire(0))], &mut buffer);
@@ -2270,7 +2322,8 @@ fn first_append<'a>(
 
 fn end_transaction(issuer: TransactionalProducer<'_>, is_commit: bool) -> Command<'_> {
     let control_record = if is_commit { b"c\x01" } else { b"a\x01" };
-    let (bumps_epoch, new_producer_id) = (true, 9);
+    let bumps_epoch = true;
+    let new_producer_id = 9;
     Command::EndTransaction(TransactionEnd {
         issuer,
         is_commit,
@@ -2284,7 +2337,9 @@ fn end_transaction(issuer: TransactionalProducer<'_>, is_commit: bool) -> Comman
 #[test]
 fn log_does_not_end_before_its_last_indexed_abort() {
     let (location, mut journal, _) = populate(false, 12, 0);
-    let (log, filler, issuer) = (&topic_log(1, 0), &topic_log(2, 0), current_issuer(&journal));
+    let log = &topic_log(1, 0);
+    let filler = &topic_log(2, 0);
+    let issuer = current_issuer(&journal);
     journal.append(log, b"p0");
     fill_row_block(&mut journal);
     sort_active_segment(&location, &mut journal, filler);
@@ -2300,7 +2355,8 @@ fn log_does_not_end_before_its_last_indexed_abort() {
 #[test]
 fn offsets_of_a_transaction_survive_the_loss_of_producer_state() {
     let (location, mut journal, _) = populate(false, 12, 0);
-    let (log, issuer) = (&topic_log(1, 0), current_issuer(&journal));
+    let log = &topic_log(1, 0);
+    let issuer = current_issuer(&journal);
     for id in 10..20 {
         let producer = Some(ProducerSequence { id, epoch: 0, first_sequence: 0 });
         journal.write(&[Command::Append(Append { producer, ..Append::new(log, b"p0") })]);
@@ -2320,7 +2376,8 @@ fn offsets_of_a_transaction_survive_the_loss_of_producer_state() {
 #[test]
 fn offsets_that_are_lost_with_producer_state_are_reported() {
     let (location, mut journal, _) = populate(false, 12, 0);
-    let (log, issuer) = (&topic_log(1, 0), current_issuer(&journal));
+    let log = &topic_log(1, 0);
+    let issuer = current_issuer(&journal);
     let append = |id| {
         let producer = Some(ProducerSequence { id, epoch: 0, first_sequence: 0 });
         Command::Append(Append { producer, ..Append::new(log, b"p0") })
@@ -2427,7 +2484,8 @@ fn logs_do_not_swap_payloads_if_a_replay_shifts_their_ids() {
         journal.append_to_all_logs(1);
         journal.wait_a_minute();
     }
-    let (listed, mut files) = (journal.listed_segments(), location.files());
+    let listed = journal.listed_segments();
+    let mut files = location.files();
     files.retain(|name, _| !name.starts_with("segment/") || listed.contains(name));
     for (_, bytes) in files.iter_mut().filter(|(name, _)| listed.contains(name)) {
         bytes.windows(8).rposition(|window| window == b"topic/t1").inspect(|pos| bytes[*pos] ^= 1);
@@ -2442,7 +2500,8 @@ fn logs_do_not_swap_payloads_if_a_replay_shifts_their_ids() {
 #[test]
 fn entries_after_a_lost_one_are_used_as_evidence() {
     let lost = Command::SetRegister { name: "LOST", value: None };
-    let (log, prefix) = (&topic_log(1, 0), &format!("{}{COMPACTED_PREFIX}1", topic_log(1, 0)));
+    let log = &topic_log(1, 0);
+    let prefix = &format!("{}{COMPACTED_PREFIX}1", topic_log(1, 0));
     let append = |log, payload| Command::Append(Append::new(log, payload));
     let recreate = Command::PutTopic {
         register: "topic/t1",
@@ -2500,7 +2559,8 @@ fn dump_lists_segments_and_then_entries() {
     for is_bucket in [false, true] {
         let (location, mut journal, _) = populate(is_bucket, 9, 40);
         journal.write(&[Command::Truncate { log: &topic_log(1, 1), before: 1 }]);
-        let (mut next, mut last_command) = (0, String::new());
+        let mut next = 0;
+        let mut last_command = String::new();
         admin::dump(&location.storage(), &format(), &mut |item| {
             match item {
                 DumpItem::Segment { positions, .. } => {
@@ -2525,7 +2585,8 @@ fn dump_lists_segments_and_then_entries() {
 fn running_engine_notices_that_its_directory_has_changed() {
     for harm in ["removed", "rolled back", "moved"] {
         let (location, mut journal, _) = populate(false, 10, 0);
-        let (older, dir) = (location.files(), location.dir());
+        let older = location.files();
+        let dir = location.dir();
         journal.append(&topic_log(1, 0), b"p0");
         let Journal::Disk(engine) = &mut journal else { unreachable!() };
         engine.verify_end().unwrap();

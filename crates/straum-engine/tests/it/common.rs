@@ -210,11 +210,15 @@ impl OwnedCommand {
                 Command::Append(Append { producer, ..Append::new(log, b"produced") })
             }
             Self::CommitOffset { log, offset } => {
-                let (group, offset, mode) = ("g", *offset, OffsetCommitMode::Overwrite);
+                let group = "g";
+                let offset = *offset;
+                let mode = OffsetCommitMode::Overwrite;
                 Command::CommitOffset { group, log, offset, metadata: b"meta", mode }
             }
             Self::AdvanceOffset { log, offset } => {
-                let (group, offset, mode) = ("", *offset, OffsetCommitMode::Advance);
+                let group = "";
+                let offset = *offset;
+                let mode = OffsetCommitMode::Advance;
                 Command::CommitOffset { group, log, offset, metadata: b"", mode }
             }
             Self::SetRegister { name, value } => Command::SetRegister { name, value: Some(value) },
@@ -230,13 +234,16 @@ impl OwnedCommand {
                 observed: None,
             },
             Self::TransactionalAppend { log, epoch, first_sequence } => {
-                let (epoch, first_sequence) = (*epoch, *first_sequence);
+                let epoch = *epoch;
+                let first_sequence = *first_sequence;
                 let producer = Some(ProducerSequence { id: 9, epoch, first_sequence });
                 let append = Append::new(log, b"in a transaction");
                 Command::Append(Append { producer, transaction: Some(0), ..append })
             }
             Self::StageOffset { log, epoch, offset } => {
-                let (group, offset, metadata) = ("g", *offset, &b"staged"[..]);
+                let group = "g";
+                let offset = *offset;
+                let metadata = &b"staged"[..];
                 Command::StageOffset {
                     issuer: transactional_producer(*epoch),
                     group,

@@ -379,7 +379,8 @@ fn deleting_logs_frees_full_disk_while_other_logs_remain() {
 /// correct data or fail.
 #[test]
 fn read_error_or_bit_rot_never_yields_wrong_data() {
-    let (states, files) = (expected_states(&workload_commands()), SimulatedFileSystem::new(1));
+    let states = expected_states(&workload_commands());
+    let files = SimulatedFileSystem::new(1);
     run_workload(&mut open(&files, small_segment_options()));
     files.kill();
     let before = files.read_count();

@@ -120,14 +120,17 @@ fn offset_commits_alone_do_not_fill_disk() {
     append(&mut engine, "k", 10, 1_000);
     let mut commit = |times| {
         for offset in 0..times {
-            let (group, log, mode) = ("g", "k", OffsetCommitMode::Overwrite);
+            let group = "g";
+            let log = "k";
+            let mode = OffsetCommitMode::Overwrite;
             let commit = Command::CommitOffset { group, log, offset, metadata: b"", mode };
             engine.apply(&commit).unwrap();
             engine.sync(common::now(1_000)).unwrap();
         }
         disk_usage_bytes(&files)
     };
-    let (before_bytes, after_bytes) = (commit(1_000), commit(10_000));
+    let before_bytes = commit(1_000);
+    let after_bytes = commit(10_000);
     assert!(after_bytes < 2 * before_bytes, "{before_bytes} {after_bytes}");
 }
 

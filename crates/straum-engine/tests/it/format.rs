@@ -161,7 +161,8 @@ fn generate_retained_wal_fixtures() -> Vec<(&'static str, Vec<u8>)> {
 /// segment built from it.
 fn generate_compaction_fixtures() -> Vec<(&'static str, Vec<u8>)> {
     let (mut engine, files) = create_journal();
-    let (log, prefix) = ("k", "k\0copies/1");
+    let log = "k";
+    let prefix = "k\0copies/1";
     for payload in [b"1", b"2", b"3"] {
         engine.append(log, payload).unwrap();
     }
@@ -252,7 +253,8 @@ fn apply_share_action(engine: &mut SimulatedEngine, group: &str, action: ShareAc
 }
 
 fn update_share(engine: &mut SimulatedEngine, session: u64, ranges: &[(Range<u64>, Transition)]) {
-    let (rules, mut buffer) = (SHARE_RULES, Vec::new());
+    let rules = SHARE_RULES;
+    let mut buffer = Vec::new();
     let ranges = ShareRanges::encode(ranges, &mut buffer);
     let update = ShareAction::Update { member: "m", session, rules, budget: 999, ranges };
     apply_share_action(engine, "g", update);
@@ -541,7 +543,8 @@ fn decode_entries(file: &[u8]) -> Vec<Entry<'_>> {
     let mut rest = ByteCursor(&file[64..]);
     while rest.0.len() >= 24 && rest.0[..4] != [0; 4] {
         let length = &rest.0[..4];
-        let (body_bytes, checksum) = (to_usize(rest.fixed_int(4)), rest.fixed_int(4));
+        let body_bytes = to_usize(rest.fixed_int(4));
+        let checksum = rest.fixed_int(4);
         let mut checked = ByteCursor(rest.take(16 + body_bytes));
         assert_eq!(checksum, u64::from(crc32(&[&IDENTITY, length, checked.0])));
         assert_eq!(checked.fixed_int(8), position);
@@ -569,7 +572,8 @@ fn apply_entries(entries: &[Entry<'_>]) -> ObservedState {
         let ends = state.logs.iter();
         ends.map(|(name, log)| (u64::from(crc32(&[name.as_bytes()])), log.1)).collect()
     };
-    let (mut state, mut last_version) = (ObservedState::default(), 0);
+    let mut state = ObservedState::default();
+    let mut last_version = 0;
     assert!(entries[0].predecessor_effects.is_empty());
     for (index, entry) in entries.iter().enumerate() {
         let ends_before = log_ends(&state);
@@ -592,7 +596,8 @@ fn apply_entries(entries: &[Entry<'_>]) -> ObservedState {
         assert_eq!(effects.varint(), last_version);
         let mut recorded = BTreeSet::new();
         while !effects.0.is_empty() {
-            let (name_crc, next_offset) = (effects.fixed_int(4), effects.varint());
+            let name_crc = effects.fixed_int(4);
+            let next_offset = effects.varint();
             recorded.insert((name_crc, next_offset));
             let appends = conditional.get(&name_crc).map_or(&[][..], Vec::as_slice);
             assert_eq!(effects.varint(), u64::from(crc32(&[appends])));
@@ -643,11 +648,14 @@ fn decode_command(command: &mut ByteCursor<'_>, state: &mut ObservedState) {
     };
     match command.fixed_int(1) {
         1 => {
-            let (log, payload) = (command.string(), command.bytes());
+            let log = command.string();
+            let payload = command.bytes();
             append(log, 1, payload, state);
         }
         2 => {
-            let (log, flags, count) = (command.string(), command.fixed_int(1), command.varint());
+            let log = command.string();
+            let flags = command.fixed_int(1);
+            let count = command.varint();
             let varints = (flags & 1) + 3 * (flags >> 1 & 1);
             (0..varints).for_each(|_| _ = command.varint());
             let payload = command.bytes();
@@ -655,8 +663,9 @@ fn decode_command(command: &mut ByteCursor<'_>, state: &mut ObservedState) {
         }
         3 => {
             let key = (command.string(), command.string());
-            let (mode, offset, metadata) =
-                (command.fixed_int(1), command.varint(), command.bytes());
+            let mode = command.fixed_int(1);
+            let offset = command.varint();
+            let metadata = command.bytes();
             let last = state.logs.get(&key.1).and_then(|log| log.1.checked_sub(1));
             if mode == 1 {
                 state.committed_offsets.insert(key, (offset, metadata.to_vec()));
@@ -668,7 +677,8 @@ fn decode_command(command: &mut ByteCursor<'_>, state: &mut ObservedState) {
         }
         4 => _ = state.committed_offsets.remove(&(command.string(), command.string())),
         5 => {
-            let (name, length) = (command.string(), command.varint());
+            let name = command.string();
+            let length = command.varint();
             match length {
                 0 => _ = state.registers.remove(&name),
                 length_plus_one => {
@@ -680,14 +690,17 @@ fn decode_command(command: &mut ByteCursor<'_>, state: &mut ObservedState) {
         }
         6 => _ = state.logs.remove(&command.string()),
         7 => {
-            let (log, before) = (command.string(), command.varint());
+            let log = command.string();
+            let before = command.varint();
             let (start, end, payloads) = state.logs.get_mut(&log).unwrap();
             *start = before.clamp(*start, *end);
             payloads.retain(|payload| payload.0 + u64::from(payload.1) > *start);
         }
         16 => {
-            let (name, id) = (command.string(), command.take(16));
-            let (partitions, _limit) = (u32::try_from(command.varint()).unwrap(), command.varint());
+            let name = command.string();
+            let id = command.take(16);
+            let partitions = u32::try_from(command.varint()).unwrap();
+            let _limit = command.varint();
             state.registers.insert(name, [id, &partitions.to_le_bytes(), command.bytes()].concat());
         }
         17 => {
@@ -705,13 +718,15 @@ fn decode_sorted_segment(file: &[u8], retained_wal: &[u8]) -> ObservedState {
     assert_eq!(to_usize(ByteCursor(&file[12..]).fixed_int(4)), retained_wal.len());
     let body = &file[..file.len() - 96];
     let mut trailer = ByteCursor(&file[body.len()..]);
-    let (end_position, file_bytes) = (trailer.fixed_int(8), trailer.fixed_int(8));
+    let end_position = trailer.fixed_int(8);
+    let file_bytes = trailer.fixed_int(8);
     assert!(end_position > 0 && to_usize(file_bytes) == file.len());
     trailer.fixed_int(8);
-    let (state_start, index_start) =
-        (to_usize(trailer.fixed_int(8)), to_usize(trailer.fixed_int(8)));
+    let state_start = to_usize(trailer.fixed_int(8));
+    let index_start = to_usize(trailer.fixed_int(8));
     trailer.take(24);
-    let (slots, body_crc) = (to_usize(trailer.fixed_int(4)), trailer.fixed_int(4));
+    let slots = to_usize(trailer.fixed_int(4));
+    let body_crc = trailer.fixed_int(4);
     assert_eq!(body_crc, u64::from(crc32(&[body])));
     trailer.take(4 + 4);
     assert_eq!(trailer.fixed_int(4), 0, "complete");
@@ -721,11 +736,12 @@ fn decode_sorted_segment(file: &[u8], retained_wal: &[u8]) -> ObservedState {
     let trailer_crc = crc32(&[&IDENTITY, &first_position_bytes, &file[body.len()..file.len() - 4]]);
     assert_eq!(trailer.fixed_int(4), u64::from(trailer_crc));
 
-    let (mut state, mut log_names) = (ObservedState::default(), BTreeMap::new());
+    let mut state = ObservedState::default();
+    let mut log_names = BTreeMap::new();
     for block in 0..slots.div_ceil(64) {
         let mut entry = ByteCursor(&body[index_start + 12 * block..][..12]);
-        let (block_start, block_bytes) =
-            (to_usize(entry.fixed_int(8)), to_usize(entry.fixed_int(4)));
+        let block_start = to_usize(entry.fixed_int(8));
+        let block_bytes = to_usize(entry.fixed_int(4));
         let mut rows = ByteCursor(&body[block_start..block_start + block_bytes]);
         let crc = rows.fixed_int(4);
         let number = (block as u64).to_le_bytes();
@@ -734,7 +750,8 @@ fn decode_sorted_segment(file: &[u8], retained_wal: &[u8]) -> ObservedState {
     }
     let mut state_section = ByteCursor(&body[state_start..index_start]);
     while !state_section.0.is_empty() {
-        let (length, crc) = (to_usize(state_section.fixed_int(4)), state_section.fixed_int(4));
+        let length = to_usize(state_section.fixed_int(4));
+        let crc = state_section.fixed_int(4);
         let items = state_section.take(length);
         assert_eq!(crc, u64::from(crc32(&[&IDENTITY, &first_position_bytes, items])));
         decode_state_items(ByteCursor(items), &mut state, &log_names);
@@ -757,7 +774,8 @@ fn decode_index_rows(
         rows.varint();
         id += rows.signed_varint();
         let log_name = rows.string();
-        let (start, offset_count) = (rows.varint(), rows.varint());
+        let start = rows.varint();
+        let offset_count = rows.varint();
         rows.varint();
         rows.varint();
         rows.varint();
@@ -803,11 +821,14 @@ fn decode_chunk(id: i64, chunk: &[u8], retained_wal: &[u8]) -> Vec<common::ReadP
     let crc = content.fixed_int(4);
     assert_eq!(crc, u64::from(crc32(&[&IDENTITY, &id.to_le_bytes(), content.0])));
     let mut offset = content.varint();
-    let (offsets, payloads, bytes, _) =
-        (content.varint(), content.varint(), content.varint(), content.varint());
+    let offsets = content.varint();
+    let payloads = content.varint();
+    let bytes = content.varint();
+    let _ = content.varint();
     content.signed_varint();
     if payloads == 0 {
-        let (wal_offset, crc) = (content.varint(), content.fixed_int(4));
+        let wal_offset = content.varint();
+        let crc = content.fixed_int(4);
         let payload = &retained_wal[to_usize(wal_offset)..to_usize(wal_offset + bytes)];
         assert_eq!(crc, u64::from(crc32(&[&IDENTITY, &wal_offset.to_le_bytes(), payload])));
         return vec![(offset, u32::try_from(offsets).unwrap(), payload.to_vec())];
@@ -839,7 +860,8 @@ fn decode_state_items(
                 let mut key = ByteCursor(items.bytes());
                 let group = key.string();
                 let log = String::from_utf8(key.0.to_vec()).unwrap();
-                let (offset, metadata) = (items.varint(), items.bytes().to_vec());
+                let offset = items.varint();
+                let metadata = items.bytes().to_vec();
                 items.signed_varint();
                 state.committed_offsets.insert((group, log), (offset, metadata));
             }
@@ -849,7 +871,9 @@ fn decode_state_items(
                 state.registers.insert(name, items.bytes().to_vec());
             }
             3 => {
-                let (log, id, epoch) = (items.varint(), items.varint(), items.varint());
+                let log = items.varint();
+                let id = items.varint();
+                let epoch = items.varint();
                 items.signed_varint();
                 let count = items.varint();
                 let last: Vec<_> =
@@ -857,7 +881,8 @@ fn decode_state_items(
                 producers.insert((log, id), (epoch, last));
             }
             5 => {
-                let (log, prefix) = (items.varint(), items.string());
+                let log = items.varint();
+                let prefix = items.string();
                 items.bytes();
                 let (start, _, payloads) = state.logs[&prefix].clone();
                 let compacted = state.logs.get_mut(&log_names[&log]).unwrap();

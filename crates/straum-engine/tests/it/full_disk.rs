@@ -169,7 +169,9 @@ fn larger_segment_size_is_not_mistaken_for_a_full_disk() {
 
 /// Returns a write batch that adds about 1 KiB to each snapshot, and a command that undoes that.
 fn state_change(kind: usize, name: &str) -> (WriteBatch, Command<'_>) {
-    let (group, log, value) = (name, "log-0", &[1; 1_000]);
+    let group = name;
+    let log = "log-0";
+    let value = &[1; 1_000];
     let mode = OffsetCommitMode::Overwrite;
     let share = |action| Command::Share(ShareCommand { group, log, action });
     match kind {
@@ -191,7 +193,8 @@ fn state_change(kind: usize, name: &str) -> (WriteBatch, Command<'_>) {
                 max_in_flight: 30,
             };
             for transitions in [vec![(0..24, Transition::Acquire(0))], renewals.collect()] {
-                let (member, buffer) = (&"m".repeat(36), &mut Vec::new());
+                let member = &"m".repeat(36);
+                let buffer = &mut Vec::new();
                 let ranges = ShareRanges::encode(&transitions, buffer);
                 let action =
                     ShareAction::Update { member, session: 1, rules, budget: u64::MAX, ranges };

@@ -177,12 +177,16 @@ fn to_command(operation: &Operation) -> Option<Command<'_>> {
             Command::Append(Append { count: *count, ..Append::new(log, payload) })
         }
         Operation::Produce { log, id, epoch, first_sequence, count } => {
-            let (id, epoch, first_sequence) = (*id, *epoch, *first_sequence);
+            let id = *id;
+            let epoch = *epoch;
+            let first_sequence = *first_sequence;
             let producer = Some(ProducerSequence { id, epoch, first_sequence });
             Command::Append(Append { count: *count, producer, ..Append::new(log, b"produced") })
         }
         Operation::CommitOffset { group, log, offset, metadata, mode } => {
-            let (group, offset, mode) = (GROUPS[*group], *offset, *mode);
+            let group = GROUPS[*group];
+            let offset = *offset;
+            let mode = *mode;
             Command::CommitOffset { group, log, offset, metadata, mode }
         }
         Operation::DeleteOffset { group, log } => {
@@ -295,7 +299,8 @@ impl BuiltPrefix {
         model: &mut Model,
     ) -> Self {
         let log_id = model.logs.get(log).map_or(0, |log| log.id);
-        let (name, mut end) = (format!("{log}{COMPACTED_PREFIX}{number}"), 0);
+        let name = format!("{log}{COMPACTED_PREFIX}{number}");
+        let mut end = 0;
         for (offset, count, payload) in model.read(log, 0).iter().step_by(stride) {
             let next = offset + u64::from(*count);
             let count = u32::try_from(next - end).unwrap();

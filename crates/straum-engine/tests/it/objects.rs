@@ -34,8 +34,13 @@ fn run_simulation(seed: u64, bug: Option<InjectedBug>) -> Simulation {
 
 #[test]
 fn acknowledged_writes_survive_faults_and_replicas_agree() {
-    let (mut segments, mut ring_wraps, mut removed, mut packed) = (0, 0, 0, 0);
-    let (mut passes, mut wasted_passes, mut ended) = (0, 0, [0; 2]);
+    let mut segments = 0;
+    let mut ring_wraps = 0;
+    let mut removed = 0;
+    let mut packed = 0;
+    let mut passes = 0;
+    let mut wasted_passes = 0;
+    let mut ended = [0; 2];
     let mut rejections = [0; 3];
     for seed in seeds_to_run(10) {
         println!("seed {seed}");
@@ -399,7 +404,8 @@ fn assert_bounded_space_amplification(sim: &mut Simulation) {
         sim.run_maintenance(0);
         sim.run_for_ms(100_000);
     }
-    let (stored, live) = (sim.stored_bytes(), sim.live_bytes());
+    let stored = sim.stored_bytes();
+    let live = sim.live_bytes();
     assert!(stored <= 3 * live, "{stored} bytes are stored for {live} live bytes");
 }
 

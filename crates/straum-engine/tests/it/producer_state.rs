@@ -133,11 +133,14 @@ fn nearly_full_disk_writes_producer_state_without_base() {
 fn producer_state_survives_truncation_deletion_and_crashes() {
     let mut recoveries_with_base = 0;
     for seed in 0..40 {
-        let (files, mut rng) = (SimulatedFileSystem::new(seed), Rng::with_seed(seed));
-        let (mut disk, mut memory) = (open(&files, options(400)), Engine::in_memory());
+        let files = SimulatedFileSystem::new(seed);
+        let mut rng = Rng::with_seed(seed);
+        let mut disk = open(&files, options(400));
+        let mut memory = Engine::in_memory();
         memory.set_time(now(1_000));
         for _ in 0..2_000 {
-            let (log, id) = (["a", "b"][rng.usize(..2)].to_owned(), rng.u64(..PRODUCERS));
+            let log = ["a", "b"][rng.usize(..2)].to_owned();
+            let id = rng.u64(..PRODUCERS);
             let state = memory.producers(&log).find(|state| state.producer.id == id);
             let next = state.map_or(0, |state| state.last_sequence + 1);
             let command = match rng.u32(..300) {

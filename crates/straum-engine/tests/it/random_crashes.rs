@@ -141,7 +141,8 @@ impl CrashScenario {
                 self.oracle.apply(&command.as_command()).unwrap();
             }
         }
-        let (total, acknowledged) = (self.history.len(), self.acknowledged);
+        let total = self.history.len();
+        let acknowledged = self.acknowledged;
         Err(format!(
             "recovered state matches no prefix of {total} commands ({acknowledged} acknowledged): {recovered:?}"
         ))
@@ -247,8 +248,8 @@ impl CrashScenario {
         let prefix = names.rfind(|name| Some(&**name) != attached).unwrap_or_default();
         let next_offset =
             |log: &str| self.oracle.bounds(log).map_or(0, |bounds| bounds.next_offset);
-        let (end, remaining) =
-            (next_offset(&prefix), next_offset(&log).saturating_sub(next_offset(&prefix)));
+        let end = next_offset(&prefix);
+        let remaining = next_offset(&log).saturating_sub(next_offset(&prefix));
         match self.rng.u32(..9) {
             0 => OwnedCommand::DeleteLog { log: prefix },
             1..=4 if end > 0 => {

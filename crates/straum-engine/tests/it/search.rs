@@ -44,7 +44,8 @@ fn execute(search: SearchPlan) -> Option<(Offset, u64)> {
 /// Replaces the older half of a log with a prefix. If the cut is in a segment, the engine can only
 /// estimate the size of the other half.
 fn compact_first_half(engine: &mut SimulatedEngine, log: &str) {
-    let (bounds, prefix) = (engine.bounds(log).unwrap(), &format!("{log}\0copies/1"));
+    let bounds = engine.bounds(log).unwrap();
+    let prefix = &format!("{log}\0copies/1");
     let offsets = payload_summaries(engine, log).into_iter().map(|(offset, ..)| offset);
     let end = offsets.take_while(|offset| *offset < bounds.next_offset / 2).last().unwrap();
     for _ in 0..end {

@@ -21,7 +21,8 @@ pub(crate) fn random_command<'a, F: FileSystem>(
     buffer: &'a mut Vec<u8>,
 ) -> Command<'a> {
     use Transition as T;
-    let (group, session) = (["g", "h"][rng.usize(..2)], rng.u64(..2));
+    let group = ["g", "h"][rng.usize(..2)];
+    let session = rng.u64(..2);
     let share = engine.share_partition(group, log).cloned().unwrap_or_default();
     let runs: Vec<_> = share.runs().collect();
     let old = rng.choice(runs).map_or(0, |run| rng.u64(run.offsets.clone()));
@@ -57,9 +58,12 @@ pub(crate) fn observe<F: FileSystem>(
 
 #[test]
 fn crash_keeps_a_prefix_of_the_commands_with_exactly_its_dead_letters() {
-    let (files, mut rng) = (SimulatedFileSystem::new(1), Rng::with_seed(1));
-    let (mut engine, mut durable) = (open(&files, options(2_048)), Engine::in_memory());
-    let (mut buffer, mut changes) = (Vec::new(), 0);
+    let files = SimulatedFileSystem::new(1);
+    let mut rng = Rng::with_seed(1);
+    let mut engine = open(&files, options(2_048));
+    let mut durable = Engine::in_memory();
+    let mut buffer = Vec::new();
+    let mut changes = 0;
     for step in 0..3_000 {
         let log = PARTITIONS[rng.usize(..2)];
         let command = match step % 1_000 {
@@ -91,7 +95,8 @@ fn crash_keeps_a_prefix_of_the_commands_with_exactly_its_dead_letters() {
 #[test]
 fn only_the_first_available_record_can_be_acquired_beyond_the_budget() {
     use Transition::{Acquire, Release, Skip};
-    let (mut engine, mut buffer) = (Engine::in_memory(), Vec::new());
+    let mut engine = Engine::in_memory();
+    let mut buffer = Vec::new();
     let seek = ShareAction::Seek { offset: 0, if_absent: true };
     let command = ShareCommand { group: "g", log: "log", action: seek };
     engine.apply(&Command::Share(command)).unwrap();

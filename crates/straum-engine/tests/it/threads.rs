@@ -113,7 +113,8 @@ fn crash_during_concurrent_flushes_preserves_acknowledged_writes() {
                 (sender, thread::spawn(move || receiver.into_iter().for_each(WalFlush::run)))
             })
             .unzip();
-        let (mut applied, mut acknowledged) = (0_u8, 0);
+        let mut applied = 0_u8;
+        let mut acknowledged = 0;
         let mut pending_syncs = VecDeque::new();
         let mut run_workload = || -> Result<(), Rejection> {
             loop {

@@ -239,7 +239,8 @@ fn commit_offset<'a>(group: &'a str, log: &'a str) -> Command<'a> {
 }
 
 fn failed_condition_rejects_whole_write_batch(journal: &mut impl TestJournal) {
-    let (log, unknown) = (partition_log(1, 0), partition_log(1, 1));
+    let log = partition_log(1, 0);
+    let unknown = partition_log(1, 1);
     let Outcome::RegisterSet(version) = journal.apply(put_topic("topic/t", 1, 1)) else { panic!() };
     let batch = |version| {
         let mut batch = WriteBatch::from(append(&unknown));
@@ -266,11 +267,13 @@ fn failed_condition_rejects_whole_write_batch(journal: &mut impl TestJournal) {
 /// steps.
 fn topic_deletion_is_linear_in_deleted_state(journal: &mut impl TestJournal) {
     const COUNT: u32 = 25_000;
-    let (mut create, mut delete) = (WriteBatch::default(), WriteBatch::default());
+    let mut create = WriteBatch::default();
+    let mut delete = WriteBatch::default();
     create.extend([put_topic("topic/wide", 0, COUNT), put_topic("topic/alive", u128::MAX, COUNT)]);
     delete.push(&Command::DeleteTopic { register: "topic/wide" });
     for n in 0..COUNT {
-        let (register, id) = (format!("{TOPIC_PREFIX}{n}"), u128::from(n) + 1);
+        let register = format!("{TOPIC_PREFIX}{n}");
+        let id = u128::from(n) + 1;
         let logs = [partition_log(0, n), partition_log(id, 0), partition_log(u128::MAX, n)];
         let [wide, narrow, surviving] = &logs;
         create.extend([put_topic(&register, id, 1), append(wide), append(surviving)]);
@@ -309,7 +312,8 @@ fn partition_limit_is_enforced_within_write_batch(journal: &mut impl TestJournal
         "the topic ID is in use"
     );
     // A limit that is already exceeded does not block an update that adds no partitions.
-    let (register, metadata) = ("topic/0", b"new");
+    let register = "topic/0";
+    let metadata = b"new";
     let update = Command::PutTopic {
         register,
         id: 0,
@@ -332,10 +336,8 @@ fn transactional_producer(transaction: u64) -> TransactionalProducer<'static> {
 
 /// Returns commands that add a log to the transaction, append to it and stage an offset for it.
 fn transactional_writes(log: &str, transaction: u64, first_sequence: u32) -> [Command<'_>; 3] {
-    let (issuer, producer) = (
-        transactional_producer(transaction),
-        Some(ProducerSequence { id: 9, epoch: 0, first_sequence }),
-    );
+    let issuer = transactional_producer(transaction);
+    let producer = Some(ProducerSequence { id: 9, epoch: 0, first_sequence });
     let append = Append { producer, transaction: Some(transaction), ..Append::new(log, b"m") };
     [
         Command::AddToTransaction { issuer, participant: TransactionParticipant::Log(log) },
@@ -364,7 +366,8 @@ const INIT_PRODUCER: Command<'_> = Command::InitProducer {
 };
 
 fn transaction_outlives_deleted_topic(journal: &mut impl TestJournal) {
-    let (deleted, surviving) = (partition_log(1, 0), partition_log(2, 0));
+    let deleted = partition_log(1, 0);
+    let surviving = partition_log(2, 0);
     let [attached, in_progress] = [1, 2].map(|name| format!("{deleted}{COMPACTED_PREFIX}{name}"));
     let mut batch = WriteBatch::from_iter([
         put_topic("topic/a", 1, 1),

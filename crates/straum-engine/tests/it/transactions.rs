@@ -41,7 +41,8 @@ pub(crate) fn read_committed<F: FileSystem>(
     max_bytes: u64,
     rng: &mut Rng,
 ) -> Result<Vec<(Offset, Vec<u8>)>, ReadError> {
-    let (mut committed, mut next) = (Vec::new(), from);
+    let mut committed = Vec::new();
+    let mut next = from;
     loop {
         let max_bytes = rng.u64(1..max_bytes);
         let aborted = engine.aborted_transactions(log, next);
@@ -99,7 +100,8 @@ struct TransactionScenario {
 impl TransactionScenario {
     fn new(seed: u64) -> Self {
         let mut rng = Rng::with_seed(seed);
-        let (files, segment_bytes) = (SimulatedFileSystem::new(seed), rng.u32(300..1_500));
+        let files = SimulatedFileSystem::new(seed);
+        let segment_bytes = rng.u32(300..1_500);
         let mut memory = Engine::in_memory();
         memory.set_time(now(1_000));
         Self {
@@ -256,8 +258,8 @@ impl TransactionScenario {
 
     fn step(&mut self) {
         self.time_ms += 1;
-        let (id, log) =
-            (*self.rng.choice(&TRANSACTIONAL_IDS).unwrap(), *self.rng.choice(&LOGS).unwrap());
+        let id = *self.rng.choice(&TRANSACTIONAL_IDS).unwrap();
+        let log = *self.rng.choice(&LOGS).unwrap();
         match self.rng.u32(..20) {
             0..=8 => self.produce(id, log),
             9..=11 => {
@@ -267,7 +269,8 @@ impl TransactionScenario {
             12 => self.init_producer(id),
             13 => self.stage_offset(id, log),
             14 => {
-                let (offset, mode) = (self.rng.u64(..50), OffsetCommitMode::Overwrite);
+                let offset = self.rng.u64(..50);
+                let mode = OffsetCommitMode::Overwrite;
                 self.apply(&Command::CommitOffset {
                     group: GROUP,
                     log,

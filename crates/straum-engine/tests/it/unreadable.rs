@@ -97,7 +97,8 @@ fn damage_fails_only_its_own_range_and_is_dropped_once_dead() {
         println!("{damage:?} in file {index}");
         let (files, mut engine, name) = corrupt_journal(damage, index);
         let lost = unreadable_offsets(&engine, &name);
-        let (first, end) = (lost[0], lost[lost.len() - 1] + 1);
+        let first = lost[0];
+        let end = lost[lost.len() - 1] + 1;
         assert!(lost.len() < 12 && lost.iter().copied().eq(first..end), "{lost:?}");
         assert_eq!(read_from(&engine, "sparse", 0, u64::MAX).unwrap().len(), 2);
 
@@ -135,8 +136,9 @@ fn failed_search_by_size_rules_out_a_compacted_prefix_only_if_it_got_past_its_en
     for distance in [0, 3] {
         let (_, mut engine, name) = corrupt_journal(Damage::Payload, 5);
         let first = unreadable_offsets(&engine, &name)[0];
-        let (id, prefix, end) =
-            (engine.bounds("kept").unwrap().id, "kept\0copies/1", first - distance);
+        let id = engine.bounds("kept").unwrap().id;
+        let prefix = "kept\0copies/1";
+        let end = first - distance;
         let count = end.try_into().unwrap();
         engine.apply(&Command::Append(Append { count, ..Append::new(prefix, b"p") })).unwrap();
         run_maintenance(&mut engine);

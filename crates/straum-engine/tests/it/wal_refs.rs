@@ -50,7 +50,8 @@ fn plan_outlives_the_sorting_and_the_deletion_of_its_segment() {
     for filler_bytes in [1_000, 20] {
         let files = SimulatedFileSystem::new(0);
         let mut engine = engine_with_refs(&files);
-        let (pending, expected) = (plan(&engine, 0), [0, 1, 2].map(large));
+        let pending = plan(&engine, 0);
+        let expected = [0, 1, 2].map(large);
         let fill = |engine: &mut SimulatedEngine| {
             for _ in 0..4 * SEGMENT_BYTES as usize / filler_bytes {
                 append(engine, "b", &vec![9; filler_bytes], 1_000);

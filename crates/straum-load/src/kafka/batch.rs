@@ -53,7 +53,8 @@ impl BatchTemplate {
         bytes.put_i64(now_ms);
         bytes.put_bytes(0, 14);
         bytes.put_i32(record_count);
-        let (mut first_value_offset, mut key_offsets) = (0, Vec::new());
+        let mut first_value_offset = 0;
+        let mut key_offsets = Vec::new();
         for delta in 0..record_count {
             let mut record = vec![0, 0]; // No attributes, and a timestamp delta of 0.
             put_varint(i64::from(delta), &mut record);

@@ -37,15 +37,18 @@ impl CompactCommand {
         ensure!(initial_bytes > 0, "the topic has no records");
         let meter = self.target.start_meter()?;
         self.enable_compaction()?;
-        let (started, mut size_bytes) = (Instant::now(), initial_bytes);
-        let (mut last_change, mut usage) = (started, None);
+        let started = Instant::now();
+        let mut size_bytes = initial_bytes;
+        let mut last_change = started;
+        let mut usage = None;
         while size_bytes == initial_bytes
             || last_change.elapsed() < Duration::from_secs(self.idle_seconds)
         {
             thread::sleep(POLL_INTERVAL);
             let current_bytes = self.topic_size_bytes()?;
             if current_bytes != size_bytes {
-                (size_bytes, last_change) = (current_bytes, Instant::now());
+                size_bytes = current_bytes;
+                last_change = Instant::now();
                 usage = meter.as_ref().map(UsageMeter::current_usage).transpose()?;
             }
         }

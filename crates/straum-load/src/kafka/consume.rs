@@ -35,7 +35,8 @@ impl ConsumeCommand {
             (0..self.consumers).map(|_| Consumer::new(&self.target, vec![0; end_offsets.len()]));
         let consumers: Vec<Consumer> = consumers.collect::<Result<_>>()?;
         let read_all = |mut consumer: Consumer| {
-            let (mut records_read, mut bytes) = (0, 0);
+            let mut records_read = 0;
+            let mut bytes = 0;
             while records_read < records {
                 consumer.fetch(|batch| {
                     records_read += record_count(batch);

@@ -27,7 +27,8 @@ impl TopicsCommand {
             |number| TopicName(StrBytes::from_string(format!("{}-{number}", self.target.topic)));
         let names = [self.target.topic_name()].into_iter().chain((1..self.topics).map(name));
         let names: Vec<TopicName> = names.collect();
-        let (meter, started) = (self.target.start_meter()?, Instant::now());
+        let meter = self.target.start_meter()?;
+        let started = Instant::now();
         for names in names.chunks(TOPICS_PER_REQUEST) {
             self.target.create_topics(names.to_vec())?;
         }

@@ -99,7 +99,8 @@ impl TransactCommand {
 
 impl TransactionalProducer {
     fn run(mut self, duration: Duration) -> Result<Vec<Duration>> {
-        let (mut latencies, started) = (Vec::new(), Instant::now());
+        let mut latencies = Vec::new();
+        let started = Instant::now();
         while started.elapsed() < duration {
             let transaction_started = Instant::now();
             self.run_transaction()?;

@@ -67,7 +67,8 @@ impl<'a> AdminOperation<'a> {
     pub(super) async fn start(call: &'a ApiCall, timeout_ms: i32) -> Result<Self, CloseConnection> {
         let timeout_ms = timeout_ms.clamp(MIN_TIMEOUT_MS, MAX_TIMEOUT_MS).unsigned_abs();
         let deadline = Instant::now() + Duration::from_millis(timeout_ms.into());
-        let (started_at, image) = (Instant::now(), call.read_barrier().await?);
+        let started_at = Instant::now();
+        let image = call.read_barrier().await?;
         let has_left = call.context.producer_history.disconnected.initialized();
         if Instant::now() > if has_left { started_at + ABANDONED_TIMEOUT } else { deadline } {
             return Err(CloseConnection("the request timed out waiting for the journal".into()));
@@ -121,7 +122,8 @@ impl<'a> AdminOperation<'a> {
                 (ResponseError::ClusterAuthorizationFailed, reason)
             })?;
             let (mut batch, value) = plan(&image)?;
-            let (bytes, account) = (batch.size_bytes(), self.call.scope.memory.account());
+            let bytes = batch.size_bytes();
+            let account = self.call.scope.memory.account();
             let is_covered = turn.is_some() || bytes <= TYPICAL_WRITE_BYTES;
             let may_reserve = !is_covered && bytes <= MAX_SMALL_WRITE_BYTES;
             // Its buffer may have twice the capacity.
@@ -161,7 +163,8 @@ impl<'a> AdminOperation<'a> {
     /// Waits until no other large write batch is in flight. A small request can rewrite a large
     /// register, and concurrent ones would fill the memory and the journal's queue, only to conflict.
     async fn wait_for_turn(&self) -> Result<FairLockGuard<'a>, ApiError> {
-        let (server, user) = (&self.call.server, self.call.context.client.user_hash());
+        let server = &self.call.server;
+        let user = self.call.context.client.user_hash();
         // A user's first request has a higher limit, so that a flood fails only its own requests.
         let memory = &server.limits.memory;
         let may_wait = memory.check_may_wait().is_ok()
@@ -180,7 +183,8 @@ pub(super) async fn run_concurrently<F: Future>(
     changes: Vec<impl FnOnce() -> F>,
 ) -> Result<Vec<F::Output>, CloseConnection> {
     call.reserve(changes.len().min(MAX_CONCURRENT_CHANGES) * CHANGE_BYTES).await?;
-    let (mut results, mut running) = (Vec::with_capacity(changes.len()), FuturesOrdered::new());
+    let mut results = Vec::with_capacity(changes.len());
+    let mut running = FuturesOrdered::new();
     for start in changes {
         if running.len() == MAX_CONCURRENT_CHANGES {
             results.extend(running.next().await);

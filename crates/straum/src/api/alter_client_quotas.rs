@@ -77,7 +77,9 @@ fn plan_changes(
     current: &ClientQuotas,
     entries: &[EntryData],
 ) -> (WriteBatch, Vec<Result<(), ApiError>>) {
-    let (mut quotas, mut batch, mut seen) = (current.clone(), None, BTreeSet::new());
+    let mut quotas = current.clone();
+    let mut batch = None;
+    let mut seen = BTreeSet::new();
     let plan = |entry: &EntryData| {
         let entity = parse_entity(&entry.entity)?;
         if !seen.insert(entity.clone()) {
@@ -99,7 +101,8 @@ fn plan_changes(
             let reason = format!("client quotas would exceed {mib} MiB: use default quotas");
             return Err((PolicyViolation, reason));
         }
-        let (register, value) = (entity.register_name(), to_json(&rates));
+        let register = entity.register_name();
+        let value = to_json(&rates);
         batch.get_or_insert_with(|| current.start_change()).push(&if rates.is_empty() {
             delete_register(&register)
         } else {

@@ -99,7 +99,8 @@ fn plan_reassignment(
             // As in Kafka, partitions that are added later get as many replicas as the first.
             replicas.factor = replicas.count(0).and_then(|count| count.try_into().ok());
         }
-        let (name, count) = (&topic.name, topic.partition_count());
+        let name = &topic.name;
+        let count = topic.partition_count();
         topics::push_upsert_command(&mut batch, name, topic.id, count, &topic.configs, &replicas);
     }
     Ok((batch, results))

@@ -35,8 +35,10 @@ pub(crate) fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection>
             return Ok(ready_response(call.response_framer().encode(&response)));
         }
     }
-    let (broker, mut response) = (&call.server.broker, supported_apis_response(0));
-    let (current, supported) = (broker.image().cluster_version(), broker.cluster_versions());
+    let broker = &call.server.broker;
+    let mut response = supported_apis_response(0);
+    let current = broker.image().cluster_version();
+    let supported = broker.cluster_versions();
     let own_levels = [supported.min, current.level, supported.max].map(u16::cast_signed);
     let fixed = FEATURES.map(|(name, level)| (name, [level; 3]));
     for (name, [min, level, max]) in iter::once((ClusterVersion::FEATURE, own_levels)).chain(fixed)

@@ -75,8 +75,8 @@ impl RequestContext {
     /// which must not wait for memory once it exists. Without memory, it is dropped: after
     /// `COORDINATOR_NOT_AVAILABLE`, members rejoin or send a full heartbeat, which gets it again.
     fn reserve_response<A: ResponseBody>(&self, response: A) -> Result<A, ResponseError> {
-        let (bytes, memory) =
-            (2 * response.compute_size(self.version).unwrap_or(0), &self.scope.memory);
+        let bytes = 2 * response.compute_size(self.version).unwrap_or(0);
+        let memory = &self.scope.memory;
         let has_memory =
             bytes <= SMALL_RESPONSE_BYTES.max(memory.bytes()) || memory.try_grow(bytes);
         has_memory.then_some(response).ok_or(ResponseError::CoordinatorNotAvailable)
@@ -201,7 +201,9 @@ pub struct Response {
 impl Response {
     /// Returns the peak memory needed to write the response, in bytes.
     pub fn memory_bytes(&self) -> usize {
-        let (mut in_memory_bytes, mut on_disk_bytes, mut largest_bytes) = (0, 0, 0);
+        let mut in_memory_bytes = 0;
+        let mut on_disk_bytes = 0;
+        let mut largest_bytes = 0;
         for part in &self.frame {
             match part {
                 FramePart::Bytes(bytes) => in_memory_bytes += bytes.len(),
@@ -327,7 +329,8 @@ impl ApiCall {
     /// # Errors
     /// Returns [`CloseConnection`] if the broker has stopped.
     pub async fn cluster_view(&self) -> Result<ClusterView, CloseConnection> {
-        let (broker, client) = (&self.server.broker, Arc::clone(&self.context.client));
+        let broker = &self.server.broker;
+        let client = Arc::clone(&self.context.client);
         let (nodes, node_id) =
             broker.read_local(move |broker| (broker.live_nodes(&client), broker.node_id())).await?;
         Ok(ClusterView { image: broker.image(), nodes, node_id })
@@ -354,13 +357,16 @@ impl ApiCall {
         memory_bytes: fn(&P) -> usize,
     ) -> Result<Option<P>, CloseConnection> {
         let memory: &Reservation = (**owner).borrow();
-        let (plan, held_bytes) = (Arc::new(plan), memory.bytes());
+        let plan = Arc::new(plan);
+        let held_bytes = memory.bytes();
         // The rest is for what only the read reveals, such as its aborted transactions.
         let max_bytes = memory.max_growth_bytes() / 4 * 3;
         loop {
-            let (plan, owner) = (Arc::clone(&plan), Arc::clone(owner));
+            let plan = Arc::clone(&plan);
+            let owner = Arc::clone(owner);
             let job = move |broker: &Broker| {
-                let (planned, memory): (_, &Reservation) = (plan(broker), (*owner).borrow());
+                let planned = plan(broker);
+                let memory: &Reservation = (*owner).borrow();
                 let bytes = max_bytes.min(planned.as_ref().map_or(0, memory_bytes));
                 let missing_bytes = (held_bytes + bytes).saturating_sub(memory.bytes());
                 memory.try_grow(missing_bytes).then_some(planned).ok_or(bytes)
@@ -532,7 +538,8 @@ impl ApiCall {
         handler: GroupHandler<Q, DelayedResponse<Q::Response>>,
     ) -> HandlerFuture<'_> {
         self.run_after_earlier_responses(move |call, request: Q| async move {
-            let (request, version) = (Arc::new(request), call.context.version);
+            let request = Arc::new(request);
+            let version = call.context.version;
             let error_response =
                 |request: &Q, error| Q::for_version(request.error_response(error), version);
             let group = GroupId(request.group().map(|id| copy_str(id)).unwrap_or_default());
@@ -614,8 +621,9 @@ impl ApiCall {
             if needs_barrier {
                 self.coordinator_barrier().await?;
             }
-            let (request, context, handler) =
-                (Arc::clone(request), self.context.clone(), handler.clone());
+            let request = Arc::clone(request);
+            let context = self.context.clone();
+            let handler = handler.clone();
             let invocation = self.server.broker.run_in_coordinator(move |coordinator| {
                 if let Some(group) = request.group() {
                     context.authorizer(coordinator.broker().image()).authorize_group(group)?;

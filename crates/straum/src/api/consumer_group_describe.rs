@@ -28,7 +28,8 @@ pub(crate) async fn handle(
         let bytes = snapshot.as_ref().map_or_else(|(_, it)| it.len(), |it| it.memory_bytes());
         Owning((id.clone(), snapshot), 2 * size_of::<DescribedGroup>() + bytes)
     });
-    let (snapshots, image) = (snapshots.await?, call.server.broker.image());
+    let snapshots = snapshots.await?;
+    let image = call.server.broker.image();
     tokio::task::yield_now().await; // A large request moves to its runtime here.
     let mut groups = Vec::with_capacity(snapshots.len());
     for Owning((id, snapshot), _) in snapshots {

@@ -79,8 +79,8 @@ fn error_message(
     error: ResponseError,
     reason: &str,
 ) -> StrBytes {
-    let (group, assignor) =
-        (&*request.group_id, request.server_assignor.as_deref().unwrap_or_default());
+    let group = &*request.group_id;
+    let assignor = request.server_assignor.as_deref().unwrap_or_default();
     to_wire_message(&match error {
         ResponseError::GroupIdNotFound if reason.is_empty() => {
             format!("Group {group} is not a consumer group.")

@@ -82,7 +82,8 @@ fn parse_binding(creation: &AclCreation) -> Result<AclBinding, ApiError> {
     if !is_valid_host(&creation.host) {
         return Err(invalid("host must be *, an IP address, or a subnet such as 10.0.0.0/8"));
     }
-    let (principal, host) = (creation.principal.to_string(), creation.host.to_string());
+    let principal = creation.principal.to_string();
+    let host = creation.host.to_string();
     Ok(AclBinding {
         resources: ResourcePattern { resource, pattern, name },
         entry: AccessControlEntry { principal, host, operation, permission },

@@ -40,7 +40,8 @@ pub(crate) async fn handle(
     let admin = &AdminOperation::start(&call, request.timeout_ms).await?;
     let nodes = &call.cluster_view().await?.nodes;
     let duplicates = find_duplicates(request.topics.iter().map(|topic| &topic.name));
-    let (call, validate_only) = (&call, request.validate_only);
+    let call = &call;
+    let validate_only = request.validate_only;
     let is_strict = call.context.version >= FIRST_VERSION_WITH_QUOTA_ERROR;
     let quota = &MutationQuota::new(call, admin.image(), is_strict);
     let mut creations = Vec::new();

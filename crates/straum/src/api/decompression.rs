@@ -28,7 +28,8 @@ pub async fn run_decompression<T: Send + 'static>(
     compressed_bytes: usize,
     work: impl Fn(&Decompressor) -> T + Send + Sync + 'static,
 ) -> Result<T, CloseConnection> {
-    let (work, held_bytes) = (Arc::new(work), memory.bytes());
+    let work = Arc::new(work);
+    let held_bytes = memory.bytes();
     let max_bytes =
         (memory.max_growth_bytes() / BUFFERS).clamp(MIN_LIMIT_BYTES, MAX_DECOMPRESSED_BYTES);
     let mut limit_bytes = compressed_bytes / 2;
@@ -36,7 +37,8 @@ pub async fn run_decompression<T: Send + 'static>(
         limit_bytes = (GROWTH * limit_bytes).clamp(MIN_LIMIT_BYTES, max_bytes);
         memory.grow(BUFFERS * limit_bytes).await?;
         // The memory is released only when the work ends, even if its connection is evicted.
-        let (work, requester) = (Arc::clone(&work), Arc::new(()));
+        let work = Arc::clone(&work);
+        let requester = Arc::new(());
         let decompressor = Decompressor::new(limit_bytes).cancel_with(&requester);
         let attempt = run_blocking(move || (work(&decompressor), decompressor.has_hit_limit()));
         let (output, has_hit_limit) = attempt.await?;
@@ -68,8 +70,10 @@ mod tests {
     async fn work_stops_when_its_request_is_dropped() {
         let account =
             MemoryBudget::new(64 << 20, PinnedMemory::default()).open_account(String::new(), 1);
-        let (memory, barrier) = (account.empty_reservation(), Arc::new(Barrier::new(2)));
-        let ((sender, results), dropped) = (mpsc::channel(), Arc::clone(&barrier));
+        let memory = account.empty_reservation();
+        let barrier = Arc::new(Barrier::new(2));
+        let (sender, results) = mpsc::channel();
+        let dropped = Arc::clone(&barrier);
         let request = run_decompression(&memory, 1, move |decompressor| {
             dropped.wait();
             let compressed =

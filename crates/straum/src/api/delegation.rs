@@ -102,7 +102,8 @@ impl Delegation {
         acls: &Acls,
         report: Option<ReportQuery>,
     ) -> Vec<u8> {
-        let (principal, host) = (client.principal.to_string(), client.host.to_string());
+        let principal = client.principal.to_string();
+        let host = client.host.to_string();
         let standing = Standing::of(client, acls);
         let delegation = Self { principal, user_id, host, standing, report };
         [PREFIX, to_json(&delegation).as_bytes()].concat()
@@ -128,8 +129,11 @@ impl Delegation {
             return Some(REJECTION.to_owned());
         }
         let report = self.report.map(|query| Report::new(server, &client, &query));
-        (session.client, session.console_user_id) = (Arc::new(client), self.user_id);
-        (session.peer, session.sasl, session.must_be_broker) = (None, None, false);
+        session.client = Arc::new(client);
+        session.console_user_id = self.user_id;
+        session.peer = None;
+        session.sasl = None;
+        session.must_be_broker = false;
         Some(to_json(&report))
     }
 }

@@ -38,7 +38,8 @@ pub(crate) async fn handle(
         audits.drain(..).for_each(AuditedChange::cancel);
         authorize_acl_request(&call.context.authorizer(image))?;
         check_change_count(filters.len())?;
-        let (mut batch, mut deleted) = (size_limited_write_batch(), BTreeSet::new());
+        let mut batch = size_limited_write_batch();
+        let mut deleted = BTreeSet::new();
         let mut match_count = 0;
         let results = filters.iter().map(|filter| {
             let result = DeleteAclsFilterResult::default();

@@ -50,7 +50,8 @@ pub(crate) async fn handle(
                 .entry(index)
                 .or_insert_with(|| call.context.audit(Resource::Group(&ids[index]), ""));
         }
-        let (ids, context) = (Arc::clone(&ids), call.context.clone());
+        let ids = Arc::clone(&ids);
+        let context = call.context.clone();
         let step = call.server.broker.run_in_coordinator(move |coordinator| {
             let mut items = 0;
             let deletions = indexes.into_iter().map_while(|index| {

@@ -30,7 +30,8 @@ pub(crate) async fn handle(
     for topic in &request.topics {
         for partition in &topic.partitions {
             truncations.push(move || async move {
-                let (index, offset) = (partition.partition_index, partition.offset);
+                let index = partition.partition_index;
+                let offset = partition.offset;
                 let audit = call.context.audit(
                     Resource::Topic(&topic.name),
                     format_args!("partition={index}, offset={offset}"),

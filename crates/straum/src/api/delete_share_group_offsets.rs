@@ -37,7 +37,8 @@ pub(crate) async fn handle(
     let found: Vec<_> = topics.iter().flatten().copied().collect();
     let mut started = find_started_logs(&call, id, &found).await?.into_iter();
 
-    let (mut changes, mut responses) = (Vec::new(), Vec::new());
+    let mut changes = Vec::new();
+    let mut responses = Vec::new();
     for (name, topic) in names.into_iter().zip(topics) {
         let result = topic.map_err(to_api_error).and_then(|_| {
             let logs = started.next().unwrap_or_default();

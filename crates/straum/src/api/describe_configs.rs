@@ -54,7 +54,8 @@ pub(crate) async fn handle(
     mut request: DescribeConfigsRequest,
 ) -> Result<DescribeConfigsResponse, CloseConnection> {
     call.read_barrier().await?;
-    let (mut resources, mut seen) = (mem::take(&mut request.resources), HashSet::new());
+    let mut resources = mem::take(&mut request.resources);
+    let mut seen = HashSet::new();
     resources
         .retain(|resource| seen.insert((resource.resource_type, resource.resource_name.clone())));
     for keys in resources.iter_mut().flat_map(|resource| &mut resource.configuration_keys) {
@@ -206,7 +207,8 @@ fn describe_config(
             synonym.with_value(Some(to_wire_string(value))).with_source(source)
         };
         let is_override = matches!(source, ConfigSource::Topic | ConfigSource::Group);
-        let (own_name, name) = (name, def.broker.unwrap_or(name));
+        let own_name = name;
+        let name = def.broker.unwrap_or(name);
         let first_name = if is_override { own_name } else { name };
         described.synonyms.push(synonym(first_name, &value, source_code));
         let static_value = match resource {
@@ -249,7 +251,8 @@ fn broker_identity_configs(
     broker: &Broker,
     context: &RequestContext,
 ) -> Vec<DescribeConfigsResourceResult> {
-    let (node, protocol) = (&context.client.broker, context.client.protocol);
+    let node = &context.client.broker;
+    let protocol = context.client.protocol;
     let id = broker.node_id().to_string();
     let authorizer = if broker.image().acls().are_enforced() { "built-in" } else { "" };
     let configs = [

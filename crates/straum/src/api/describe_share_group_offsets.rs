@@ -33,7 +33,9 @@ pub(crate) fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection>
     // Version 1 is the same as version 0, which is all that the decoder knows.
     let request = DescribeShareGroupOffsetsRequest::decode(&mut call.body.clone(), 0)
         .map_err(|error| CloseConnection(format!("cannot decode the request: {error}")))?;
-    let (call, mut requested, mut seen) = (call.clone(), request.groups, HashSet::new());
+    let call = call.clone();
+    let mut requested = request.groups;
+    let mut seen = HashSet::new();
     requested.retain(|group| seen.insert(group.group_id.clone()));
     Ok(Box::pin(async move {
         call.fresh_image().await?;
@@ -109,7 +111,8 @@ fn select_partitions(
             .map(|it| (it.topic_name.clone(), it.partitions.clone()))
             .collect());
     }
-    let (authorizer, mut topics) = (context.authorizer(group.image), BTreeMap::new());
+    let authorizer = context.authorizer(group.image);
+    let mut topics = BTreeMap::new();
     let logs = group.engine.share_partitions(id).map(|(log, _)| log);
     for (topic, index) in logs.filter_map(|log| authorizer.partition_of_log(log)) {
         topics.entry(&*topic.name).or_insert_with(Vec::new).push(index);

@@ -18,7 +18,8 @@ pub(crate) async fn handle(
     call: ApiCall,
     request: EndTxnRequest,
 ) -> Result<EndTxnResponse, CloseConnection> {
-    let (image, response) = (call.fresh_image().await?, EndTxnResponse::default());
+    let image = call.fresh_image().await?;
+    let response = EndTxnResponse::default();
     if let Err(error) =
         call.context.authorizer(&image).validate_transactional_id(&request.transactional_id)
     {

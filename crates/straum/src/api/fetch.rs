@@ -164,7 +164,8 @@ async fn respond(call: ApiCall, mut request: FetchRequest, deadline: Instant) ->
     let has_quotas = !image.client_quotas().is_empty();
     let moved = find_moved_partitions(&call, &image, &request);
     drop(image); // The request may wait long.
-    let (context, scope) = (call.context.clone(), Arc::clone(&call.scope));
+    let context = call.context.clone();
+    let scope = Arc::clone(&call.scope);
     let fetch = Arc::new(Fetch { request, context, moved, scope });
     let plan = plan_and_wait(&call, &fetch, deadline).await?;
     if has_quotas {
@@ -180,8 +181,11 @@ async fn plan_and_wait(
     fetch: &Arc<Fetch>,
     deadline: Instant,
 ) -> Result<Box<FetchPlan>, CloseConnection> {
-    let (memory, mut may_wait, mut is_linearizable) = (&call.scope.memory, true, false);
-    let (mut share_bytes, mut reserved_bytes) = (None, 0);
+    let memory = &call.scope.memory;
+    let mut may_wait = true;
+    let mut is_linearizable = false;
+    let mut share_bytes = None;
+    let mut reserved_bytes = 0;
     loop {
         let share = share_bytes.take().unwrap_or_else(|| memory.fair_share_bytes());
         let mut plan = FetchPlan::new(fetch, may_wait, share);
@@ -195,7 +199,8 @@ async fn plan_and_wait(
             Box::pin(call.read_barrier()).await?;
             is_linearizable = true;
         } else if plan.lacks_memory() {
-            (share_bytes, reserved_bytes) = (Some(plan.share_bytes), plan.needed_bytes);
+            share_bytes = Some(plan.share_bytes);
+            reserved_bytes = plan.needed_bytes;
             drop(plan); // It would keep records in memory.
             call.reserve(reserved_bytes).await?;
         } else if let Some(delayed) = plan.delayed.take() {
@@ -216,7 +221,8 @@ fn drop_repeated_partitions(request: &mut FetchRequest) {
     {
         return;
     }
-    let (mut topics, mut seen) = (foldhash::HashMap::default(), foldhash::HashSet::default());
+    let mut topics = foldhash::HashMap::default();
+    let mut seen = foldhash::HashSet::default();
     for (index, topic) in request.topics.iter_mut().enumerate() {
         let first = *topics.entry((topic.topic.clone(), topic.topic_id)).or_insert(index);
         topic.partitions.retain(|partition| seen.insert((first, partition.partition)));
@@ -341,13 +347,15 @@ impl FetchPlan {
             broker.live_nodes(&context.client)
         };
         let authorizer = context.authorizer(image);
-        let (mut logs, mut remaining) = (Vec::new(), MAX_ELEMENTS_PER_JOB);
+        let mut logs = Vec::new();
+        let mut remaining = MAX_ELEMENTS_PER_JOB;
         while remaining > 0 && !self.is_complete() {
             let (index, first) = self.position();
             let requested = &request.topics[index];
             let topic = find_topic(&authorizer, requested, context.version);
             if first == 0 {
-                let (name, id) = (requested.topic.clone(), requested.topic_id);
+                let name = requested.topic.clone();
+                let id = requested.topic_id;
                 let partitions = Vec::with_capacity(requested.partitions.len());
                 let counted = topic.ok().filter(|_| context.client.listener != CONSOLE_LISTENER);
                 let traffic = counted.map(|topic| Arc::clone(&topic.traffic));
@@ -432,7 +440,9 @@ impl FetchPlan {
     /// Reserves the memory for the planned records if that is possible at once. Otherwise drops
     /// them, since the request may wait long behind others on its connection.
     fn reserve_memory(&mut self) {
-        let (mut bytes, mut remote_reads, mut excess_bytes) = (0, 0, 0);
+        let mut bytes = 0;
+        let mut remote_reads = 0;
+        let mut excess_bytes = 0;
         for read in self.reads() {
             // Records from storage are copied into the response.
             bytes +=
@@ -598,7 +608,8 @@ async fn read_and_encode_response(
 ) -> ResponseResult {
     let is_on_disk = plan.reads().any(TransactionalReadPlan::needs_io);
     let is_remote = is_on_disk && plan.reads().any(TransactionalReadPlan::is_remote);
-    let (framer, topics) = (call.response_framer(), mem::take(&mut plan.topics));
+    let framer = call.response_framer();
+    let topics = mem::take(&mut plan.topics);
     plan.reserved_bytes = 0; // The memory passes to the response.
     let encode = move |mut topics| {
         let session_id = session.map_or(NO_SESSION, |session| session.complete(&mut topics));
@@ -607,7 +618,8 @@ async fn read_and_encode_response(
     if is_remote {
         return encode(Box::pin(read_remote(call, topics, plan.concurrent_reads)).await?);
     }
-    let (health, scope) = (Arc::clone(call.server.broker.health()), Arc::clone(&call.scope));
+    let health = Arc::clone(call.server.broker.health());
+    let scope = Arc::clone(&call.scope);
     let read = move || encode(locate_topic_records(&health, &scope.memory, topics));
     if is_on_disk { run_blocking(read).await? } else { read() }
 }
@@ -628,8 +640,8 @@ async fn read_remote(
     }
     let reads =
         stream::iter(reads.into_iter().enumerate()).map(|(index, (name, id, partition))| {
-            let (health, scope) =
-                (Arc::clone(call.server.broker.health()), Arc::clone(&call.scope));
+            let health = Arc::clone(call.server.broker.health());
+            let scope = Arc::clone(&call.scope);
             let is_remote = partition.remote_log.is_some();
             let locate = move || {
                 (index, locate_partition_records(&health, &scope.memory, &name, id, partition))

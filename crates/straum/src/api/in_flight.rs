@@ -53,7 +53,8 @@ impl InFlight {
         if let Ok(Some(response)) = &result {
             server.report_errors(&scope, &response.errors);
             // Batches on disk may be larger than expected, and are not read until this is reserved.
-            let (memory, bytes) = (&scope.memory, response.memory_bytes());
+            let memory = &scope.memory;
+            let bytes = response.memory_bytes();
             memory
                 .grow(bytes.saturating_sub(memory.bytes()).min(memory.max_growth_bytes()))
                 .await?;
@@ -85,7 +86,8 @@ async fn run_on<T: Send + 'static>(
     scope: &Arc<RequestScope>,
     phase: impl Future<Output = Result<T, CloseConnection>> + Send + 'static,
 ) -> Result<T, CloseConnection> {
-    let (server, user) = (Arc::clone(server), scope.user_hash);
+    let server = Arc::clone(server);
+    let user = scope.user_hash;
     let phase = async move { server.limits.large_request_turns.run(|| user, pin!(phase)).await };
     let mut task = JoinSet::new(); // Aborts the task if the connection closes.
     task.spawn_on(CURRENT_REQUEST.scope(Arc::clone(scope), phase), runtime);

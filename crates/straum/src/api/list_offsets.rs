@@ -84,7 +84,8 @@ pub(crate) async fn handle(
                      context: &RequestContext,
                      topic: &TopicName,
                      partition: &ListOffsetsPartition| {
-        let (authorizer, index) = (context.authorizer(broker.image()), partition.partition_index);
+        let authorizer = context.authorizer(broker.image());
+        let index = partition.partition_index;
         let log = match authorizer.authorize_topic(topic) {
             Ok(()) if duplicates.contains(&(topic.clone(), index)) => {
                 Err(ResponseError::InvalidRequest) // As in Kafka.
@@ -184,7 +185,8 @@ pub(super) async fn find_by_timestamp(
     partition: &SearchedPartition<'_>,
     time_ms: u64,
 ) -> Result<TimestampAndOffset, CloseConnection> {
-    let (mut from, target) = (0, SearchTarget::Time(time_ms));
+    let mut from = 0;
+    let target = SearchTarget::Time(time_ms);
     loop {
         match search_and_scan(call, partition, from, target, Some(time_ms)).await? {
             // Only the batch at the log start offset, or a compacted one, can lack the record.
@@ -208,7 +210,8 @@ async fn find_max_timestamp(
         return Ok(found);
     }
     // The first batch is scanned separately, because its timestamp may be a deleted record's.
-    let (mut latest, mut from) = (NOT_FOUND, 0);
+    let mut latest = NOT_FOUND;
+    let mut from = 0;
     for target in [SearchTarget::Time(0), SearchTarget::MaxTime] {
         match search_and_scan(call, partition, from, target, None).await? {
             Ok(Some(ScannedBatch { found, next_offset })) => {
@@ -254,7 +257,8 @@ async fn search_and_scan(
         }
     };
     memory.resize(0);
-    let (turns, mut turn) = (&memory.account().growth_turns, None);
+    let turns = &memory.account().growth_turns;
+    let mut turn = None;
     let (payloads, start, is_plain) = loop {
         let log = Arc::clone(&partition.log);
         let read = move |broker: &Broker| {

@@ -35,7 +35,8 @@ pub(crate) fn handle(
     let id = &request.group_id;
     let mut group = coordinator.group(id)?;
     let authorizer = context.authorizer(group.image);
-    let (mut batch, mut admitted) = (size_limited_write_batch(), Vec::new());
+    let mut batch = size_limited_write_batch();
+    let mut admitted = Vec::new();
     let max_metadata_len = group.image.group_settings(id).max_offset_metadata_len;
     let rejection = match group.groups.get(id) {
         None if committer.generation >= 0 => Some(match context.version {
@@ -58,7 +59,8 @@ pub(crate) fn handle(
             let index = partition.partition_index;
             let (topic, log) = authorizer.topic_id_and_log_name(&topic.name, index)?;
             rejection.map_or_else(|| validate((topic, index)), Err)?;
-            let (offset, epoch) = (partition.committed_offset, partition.committed_leader_epoch);
+            let offset = partition.committed_offset;
+            let epoch = partition.committed_leader_epoch;
             let metadata = partition.committed_metadata.as_ref();
             check_metadata(metadata, max_metadata_len)?;
             let commit = OffsetCommit::new(log, offset, epoch, metadata);
@@ -72,7 +74,8 @@ pub(crate) fn handle(
     } else {
         AuditedChange::default()
     };
-    let (written, request) = (group.propose(batch), Arc::clone(request));
+    let written = group.propose(batch);
+    let request = Arc::clone(request);
     Ok(Box::pin(async move {
         let written = written.await;
         audit.finish(to_error_code(&written));
@@ -89,7 +92,8 @@ fn audit_offset_reset(
     admitted: &[Result<(), ResponseError>],
     context: &RequestContext,
 ) -> AuditedChange {
-    let (id, authorizer) = (&request.group_id, context.authorizer(group.image));
+    let id = &request.group_id;
+    let authorizer = context.authorizer(group.image);
     let had_members = group.groups.get(id).is_some();
     let requested = request.topics.iter().flat_map(|topic| {
         topic
@@ -97,7 +101,8 @@ fn audit_offset_reset(
             .iter()
             .map(|it| (topic.name.as_str(), it.partition_index, it.committed_offset))
     });
-    let (mut resets, mut moves_back) = (Vec::new(), false);
+    let mut resets = Vec::new();
+    let mut moves_back = false;
     for ((topic, index, offset), _) in requested.zip(admitted).filter(|(_, result)| result.is_ok())
     {
         let Ok(log) = authorizer.log_name(topic, index) else { continue };

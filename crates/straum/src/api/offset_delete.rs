@@ -53,7 +53,8 @@ pub(crate) fn handle(
     if !deleted.is_empty() {
         group.groups.forget_last_assignments(id, group.now);
     }
-    let (written, request) = (group.propose(batch), Arc::clone(request));
+    let written = group.propose(batch);
+    let request = Arc::clone(request);
     Ok(Box::pin(async move {
         let written = written.await;
         audit.finish(to_error_code(&written));

@@ -122,7 +122,9 @@ async fn fetch_groups(
 
 /// Splits topics into at least one read of up to [`MAX_PARTITIONS_PER_READ`] distinct partitions.
 fn split(topics: Vec<OffsetFetchRequestTopics>) -> Vec<Vec<OffsetFetchRequestTopics>> {
-    let (mut reads, mut read, mut partitions) = (Vec::new(), Vec::new(), 0);
+    let mut reads = Vec::new();
+    let mut read = Vec::new();
+    let mut partitions = 0;
     let mut seen = HashMap::<_, HashSet<_>>::new();
     for OffsetFetchRequestTopics { name, mut partition_indexes, .. } in topics {
         let seen = seen.entry(name.clone()).or_default();
@@ -187,7 +189,8 @@ fn fetch_offsets(
     context.authorizer(coordinator.broker().image()).authorize_group(id)?;
     let group = coordinator.group(id)?;
     validate_member(&group, request)?;
-    let (authorizer, engine) = (context.authorizer(group.image), group.engine);
+    let authorizer = context.authorizer(group.image);
+    let engine = group.engine;
     let topics = request.topics.iter().flatten().map(|topic| {
         let name = &topic.name;
         let partition = |index: i32| {
@@ -240,7 +243,8 @@ fn committed_partitions(
     group: &GroupId,
 ) -> Owning<Vec<OffsetFetchRequestTopics>> {
     let authorizer = context.authorizer(broker.image());
-    let (mut topics, mut bytes) = (BTreeMap::<&str, Vec<i32>>::new(), 0);
+    let mut topics = BTreeMap::<&str, Vec<i32>>::new();
+    let mut bytes = 0;
     if authorizer.authorize_group(group).is_ok() {
         let offsets = broker.engine().committed_offsets(group);
         for (topic, index) in offsets.filter_map(|(log, _)| authorizer.partition_of_log(log)) {

@@ -47,7 +47,8 @@ where
     Q: OffsetsRequest,
     F: Future<Output = Result<Q::Response, ResponseError>>,
 {
-    let (mut merged, mut failure) = (None, None);
+    let mut merged = None;
+    let mut failure = None;
     for slice in request.take_slices().into_iter().flatten().map(Arc::new) {
         // After one slice has failed or timed out, the rest are not tried.
         let result = match failure {
@@ -71,7 +72,9 @@ fn split_topics<T: Clone, P>(
     partitions: fn(&mut T) -> &mut Vec<P>,
     metadata: fn(&P) -> Option<&StrBytes>,
 ) -> Vec<Vec<T>> {
-    let (mut slices, mut slice, mut items) = (Vec::new(), Vec::new(), 0);
+    let mut slices = Vec::new();
+    let mut slice = Vec::new();
+    let mut items = 0;
     for mut topic in topics {
         let mut taken = Vec::new();
         if items >= SLICE_ITEMS {

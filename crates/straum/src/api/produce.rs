@@ -182,7 +182,8 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
     if history.batches.is_full(call.scope.waiting_since) {
         return Err(CloseConnection("too many rejected batches are waiting to be retried".into()));
     }
-    let (acks, version) = (request.acks, call.context.version);
+    let acks = request.acks;
+    let version = call.context.version;
     let transactional_id = request.transactional_id.as_deref().map(copy_str);
     // If this needs a read barrier, later requests on the connection wait behind it.
     let image =
@@ -242,7 +243,8 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
             Vec::from_iter((!diskless.is_empty()).then(|| propose(diskless, true, None))),
         )
     };
-    let (framer, server) = (call.response_framer(), Arc::clone(&call.server));
+    let framer = call.response_framer();
+    let server = Arc::clone(&call.server);
     Ok(Box::pin(async move {
         let mut responses = Vec::new();
         for proposed in proposed.into_iter().chain(further) {
@@ -271,7 +273,8 @@ async fn admit_converted_batches(
     request: ProduceRequest,
     largest_bytes: usize,
 ) -> Result<Vec<TopicAppends>, CloseConnection> {
-    let (memory, context) = (&call.scope.memory, call.context.clone());
+    let memory = &call.scope.memory;
+    let context = call.context.clone();
     let admit = move |decompressor: &_| admit_batches(&image, &context, &request, decompressor);
     let topics = run_decompression(memory, largest_bytes, admit).await?;
     let admitted =
@@ -283,17 +286,21 @@ async fn admit_converted_batches(
 
 /// Divides appends into write batches, keeping their order.
 fn split_into_writes(topics: Vec<TopicAppends>) -> Vec<Vec<TopicAppends>> {
-    let (mut writes, mut write) = (Vec::new(), Vec::new());
-    let (mut count, mut bytes) = (0, 0);
+    let mut writes = Vec::new();
+    let mut write = Vec::new();
+    let mut count = 0;
+    let mut bytes = 0;
     for (name, partitions) in topics {
         let mut part = Vec::new();
         for append in partitions {
             if count >= MAX_PARTITIONS_PER_WRITE || bytes >= MAX_BYTES_PER_WRITE {
                 write.push((name.clone(), mem::take(&mut part)));
                 writes.push(mem::take(&mut write));
-                (count, bytes) = (0, 0);
+                count = 0;
+                bytes = 0;
             }
-            (count, bytes) = (count + 1, bytes + append.size_bytes());
+            count = count + 1;
+            bytes = bytes + append.size_bytes();
             part.push(append);
         }
         write.push((name, part));
@@ -434,7 +441,8 @@ fn admit_batches(
         .filter(|_| has_transactional_batch(request))
         .map_or(Ok(()), |id| authorizer.authorize_transactional_id(id));
     let now_ms = system::now().time_ms;
-    let (mut recompressed_bytes, mut record_errors) = (0, MAX_RECORD_ERRORS);
+    let mut recompressed_bytes = 0;
+    let mut record_errors = MAX_RECORD_ERRORS;
     let mut admit = |topic: &Topic, partition, records: &Bytes, invalid_records: &mut Vec<_>| {
         let log = topic.log_name(partition).ok_or(UNKNOWN_PARTITION)?;
         if !(-1..=1).contains(&request.acks) {
@@ -482,7 +490,8 @@ fn admit_batches(
         let topic =
             transaction_authorized.and_then(|()| find_topic(&authorizer, data, context.version));
         let partitions = partition_data.iter().map(|data| {
-            let (partition, records) = (data.index, data.records.as_ref().unwrap_or(&no_records));
+            let partition = data.index;
+            let records = data.records.as_ref().unwrap_or(&no_records);
             let mut invalid_records = Vec::new();
             let topic = topic.map_err(PartitionError::from);
             let admitted =
@@ -495,8 +504,8 @@ fn admit_batches(
                 Err(_) => None,
             };
             let tracked = producer.map(|producer| {
-                let (batches, topic) =
-                    (&context.producer_history.batches, (name.as_str(), *topic_id));
+                let batches = &context.producer_history.batches;
+                let topic = (name.as_str(), *topic_id);
                 batches.track(producer, topic, partition, context.scope.waiting_since)
             });
             PartitionAppend { partition, tracked, invalid_records, admitted }
@@ -599,7 +608,8 @@ impl PartitionAppend {
                 return;
             }
         }
-        let (header, mut bytes) = (&admitted.header, mem::take(&mut admitted.bytes));
+        let header = &admitted.header;
+        let mut bytes = mem::take(&mut admitted.bytes);
         let log = &*admitted.log;
         admitted.log_start_offset =
             broker.engine().bounds(log).map_or(0, |bounds| bounds.start_offset);

@@ -38,10 +38,8 @@ impl Redirector {
         if Arc::ptr_eq(known, &current) {
             return None;
         }
-        let (age, has_new_broker) = (
-            current.since.map_or(Duration::MAX, |since| since.elapsed()),
-            !current.peer_ids.is_subset(&known.peer_ids),
-        );
+        let age = current.since.map_or(Duration::MAX, |since| since.elapsed());
+        let has_new_broker = !current.peer_ids.is_subset(&known.peer_ids);
         let has_moved = |&(topic, partition): &(&Topic, i32)| {
             known.is_local(topic, partition) && !current.is_local(topic, partition)
         };
@@ -74,8 +72,8 @@ mod tests {
             let partitions = (0..300).map(|partition| (&topic, partition));
             redirector.take_moved(Some(Arc::clone(hints)), partitions).unwrap_or_default().len()
         };
-        let (redirector, [alone, shrunk, grown]) =
-            (Redirector::default(), [&[][..], &[2], &[2, 3]].map(hints));
+        let redirector = Redirector::default();
+        let [alone, shrunk, grown] = [&[][..], &[2], &[2, 3]].map(hints);
         assert_eq!([&grown, &shrunk, &grown].map(|hints| moved(&redirector, hints)), [0; 3]);
         advance(WINDOW.start).await;
         assert!((25..75).contains(&moved(&redirector, &grown)), "a half becomes a third");

@@ -45,12 +45,15 @@ impl RemotePrefetcher {
     /// Claims the next span to prefetch and returns its start offset. Returns `None` unless the
     /// consumer, now at `next`, needs another span and the limits allow one.
     fn claim_next_span(&self, log: &str, next: Offset, now: Instant) -> Option<Offset> {
-        let (mut spans, mut previous_start, mut start) = (self.lock_spans(), next, next);
+        let mut spans = self.lock_spans();
+        let mut previous_start = next;
+        let mut start = next;
         if let Some(span) = spans.get_mut(log) {
             span.used_at = now;
             let end = span.end?;
             if next >= span.previous_start {
-                (previous_start, start) = (span.start, end.max(next));
+                previous_start = span.start;
+                start = end.max(next);
                 if next < span.start {
                     return None;
                 }
@@ -80,7 +83,8 @@ impl RemotePrefetcher {
 pub fn prefetch(call: &ApiCall, log: Box<str>, next: Offset) {
     let prefetcher = &call.server.remote_prefetcher;
     let Some(start) = prefetcher.claim_next_span(&log, next, Instant::now()) else { return };
-    let (server, account) = (Arc::clone(&call.server), Arc::clone(call.scope.memory.account()));
+    let server = Arc::clone(&call.server);
+    let account = Arc::clone(call.scope.memory.account());
     tokio::spawn(async move {
         let log_name = log.clone();
         let read = server.broker.read_local(move |broker| {
@@ -124,7 +128,8 @@ mod tests {
 
     #[test]
     fn prefetch_stays_one_span_ahead_of_consumer() {
-        let (prefetcher, now) = (RemotePrefetcher::default(), Instant::now());
+        let prefetcher = RemotePrefetcher::default();
+        let now = Instant::now();
         assert_eq!(prefetcher.claim_next_span("a", 10, now), Some(10));
         assert_eq!(prefetcher.claim_next_span("a", 20, now), None, "a read is in progress");
         prefetcher.finish_span("a", Some(50));
@@ -140,7 +145,8 @@ mod tests {
 
     #[test]
     fn number_of_prefetched_logs_is_limited() {
-        let (prefetcher, now) = (RemotePrefetcher::default(), Instant::now());
+        let prefetcher = RemotePrefetcher::default();
+        let now = Instant::now();
         for log in 0..MAX_LOGS {
             assert_eq!(prefetcher.claim_next_span(&log.to_string(), 0, now), Some(0));
         }

@@ -37,7 +37,8 @@ pub(crate) async fn handle(
         return Ok(reject(call));
     }
     let request: SaslAuthenticateRequest = call.decode()?;
-    let (framer, response) = (call.response_framer(), SaslAuthenticateResponse::default());
+    let framer = call.response_framer();
+    let response = SaslAuthenticateResponse::default();
     let response = match session.authenticate(&request.auth_bytes, &call.server).await {
         Some(SaslOutcome::Continue(token)) => response.with_auth_bytes(token.into()),
         Some(SaslOutcome::Authenticated(token, lifetime)) => {

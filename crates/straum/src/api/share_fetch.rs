@@ -85,7 +85,8 @@ pub(crate) fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection>
     let is_fetch = call.key == ApiKey::ShareFetch as i16;
     let request = ShareRequest::decode(call.body.clone(), call.context.version, is_fetch)
         .ok_or_else(|| CloseConnection("cannot decode a share group request".into()))?;
-    let (call, received_at) = (call.clone(), Instant::now());
+    let call = call.clone();
+    let received_at = Instant::now();
     Ok(Box::pin(async move {
         match begin(&call, &request).await? {
             Ok(session) => Exchange::new(&call, request, session, received_at).respond().await,
@@ -125,8 +126,8 @@ fn encode(call: &ApiCall, response: &ShareResponse) -> ResponseResult {
         errors.insert(partition.fetch_error_code);
         errors.insert(partition.acknowledge_error_code);
     }
-    let (head, is_fetch) =
-        (call.response_framer().write_header(true, 256), call.key == ApiKey::ShareFetch as i16);
+    let head = call.response_framer().write_header(true, 256);
+    let is_fetch = call.key == ApiKey::ShareFetch as i16;
     let (head, rest) = response.encode(head, call.context.version, is_fetch);
     ResponseFramer::finish(head, rest.into_iter().map(FramePart::Bytes).collect(), errors)
 }
@@ -144,7 +145,8 @@ fn parse_acknowledgements(
     batches: &[AcknowledgementBatch],
     may_renew: bool,
 ) -> Option<Transitions> {
-    let (mut transitions, mut end) = (Transitions::new(), 0);
+    let mut transitions = Transitions::new();
+    let mut end = 0;
     for AcknowledgementBatch { first_offset, last_offset, types } in batches {
         let first = u64::try_from(*first_offset).ok().filter(|first| *first >= end)?;
         end = u64::try_from(*last_offset).ok().filter(|last| *last >= first)? + 1;
@@ -277,7 +279,8 @@ impl Group {
         proposed: &[Arc<Transitions>],
         allowance: Allowance,
     ) -> Option<(Selection, Option<TransactionalReadPlan>)> {
-        let (engine, readable) = (broker.engine(), self.readable(broker, log));
+        let engine = broker.engine();
+        let readable = self.readable(broker, log);
         let share = engine.share_partition(&self.id, log)?;
         let capacity = self.capacity(broker, share, *accepted);
         let selection = Selection::new(share, proposed, readable, capacity, allowance);
@@ -367,7 +370,8 @@ impl<'a> Exchange<'a> {
             limits.max_bytes = limits.max_bytes.min(quota.max_fetch_bytes());
             let last_bytes = self.session.last_charged_bytes.load(Ordering::Relaxed);
             if let Err(throttle_time_ms) = quota.check_turn(last_bytes.max(limits.max_bytes)) {
-                (self.response.throttle_time_ms, limits.max_records) = (throttle_time_ms, 0);
+                self.response.throttle_time_ms = throttle_time_ms;
+                limits.max_records = 0;
             }
         }
         let served = self.serve(limits).await;
@@ -387,7 +391,8 @@ impl<'a> Exchange<'a> {
     /// Validates the acknowledgements, and confirms that the partitions that seem to be missing or
     /// forbidden are so.
     async fn prepare(&mut self) -> Result<Arc<MetadataImage>, CloseConnection> {
-        let (call, count) = (self.call, self.session.partition_count());
+        let call = self.call;
+        let count = self.session.partition_count();
         let types: usize = self.request.acknowledgements().map(|batch| batch.types.len()).sum();
         call.reserve(count * PARTITION_BYTES + types * ACKNOWLEDGEMENT_BYTES).await?;
         if call.expect_elements(count + types / 100) {
@@ -435,8 +440,10 @@ impl<'a> Exchange<'a> {
     /// Makes attempts until records are acquired or time is up, and the acknowledgements are written.
     async fn serve(&mut self, limits: FetchLimits) -> Result<(), CloseConnection> {
         let deadline = self.received_at + Duration::from_millis(limits.max_wait_ms).min(MAX_WAIT);
-        let (call, memory_bytes) = (self.call, self.call.scope.memory.bytes());
-        let (connection, started_at) = (&call.context.producer_history, Instant::now());
+        let call = self.call;
+        let memory_bytes = self.call.scope.memory.bytes();
+        let connection = &call.context.producer_history;
+        let started_at = Instant::now();
         loop {
             let (delayed, has_acquired) = self.attempt(limits).await?;
             if has_acquired {
@@ -483,8 +490,10 @@ impl<'a> Exchange<'a> {
         } else {
             Some(Arc::clone(&self.session.acknowledging).lock_owned().await)
         };
-        let (call, image) = (self.call, self.call.fresh_image().await?);
-        let (id, authorizer) = (self.request.group.clone(), call.context.authorizer(&image));
+        let call = self.call;
+        let image = self.call.fresh_image().await?;
+        let id = self.request.group.clone();
+        let authorizer = call.context.authorizer(&image);
         let settings = image.group_settings(&id).share;
         let group = Arc::new(Group {
             id,
@@ -492,8 +501,8 @@ impl<'a> Exchange<'a> {
             read_margin_bytes: self.read_margin_bytes,
             delayed: DelayedFetch::new(),
         });
-        (self.response.lock_duration_ms, self.should_retry) =
-            (group.settings.lock_duration_ms, false);
+        self.response.lock_duration_ms = group.settings.lock_duration_ms;
+        self.should_retry = false;
         let mut candidates = VecDeque::new();
         let group_access = authorizer.authorize_group(&group.id);
         for id in self.partitions.clone() {
@@ -562,11 +571,13 @@ impl<'a> Exchange<'a> {
         mut candidates: VecDeque<Candidate>,
         mut allowance: Allowance,
     ) -> Result<Vec<Claim<'i>>, CloseConnection> {
-        let (server, mut claims, mut busy) = (&self.call.server, Vec::new(), Vec::new());
+        let server = &self.call.server;
+        let mut claims = Vec::new();
+        let mut busy = Vec::new();
         while !candidates.is_empty() && !allowance.is_spent() && claims.len() < MAX_CLAIMS {
             let count = candidates.len().min(MAX_PARTITIONS_PER_JOB);
-            let (mut slice, shared): (Vec<_>, _) =
-                (candidates.drain(..count).collect(), Arc::clone(group));
+            let mut slice: Vec<_> = candidates.drain(..count).collect();
+            let shared = Arc::clone(group);
             let examined = server.broker.read_local(move |broker| {
                 slice.retain(|candidate| shared.examine(broker, candidate));
                 slice
@@ -606,14 +617,17 @@ impl<'a> Exchange<'a> {
         mut turn: Turn,
         allowance: &mut Allowance,
     ) -> Result<Option<Claim<'i>>, CloseConnection> {
-        let (call, id) = (self.call, candidate.id);
+        let call = self.call;
+        let id = candidate.id;
         // Clients discard the records of a partition that has an error.
         let found = find_partition(authorizer, id).ok().filter(|_| !self.has_failed(id));
         let Some((topic, log)) = found else { return Ok(None) };
         turn.retain(|transitions| transitions.strong_count() > 0);
         let proposed: Vec<_> = turn.iter().filter_map(Weak::upgrade).collect();
-        let (shared, remaining) = (Arc::clone(group), *allowance);
-        let (memory, held_bytes) = (&call.scope.memory, call.scope.memory.bytes());
+        let shared = Arc::clone(group);
+        let remaining = *allowance;
+        let memory = &call.scope.memory;
+        let held_bytes = call.scope.memory.bytes();
         let plan = move |broker: &Broker| shared.plan(broker, &candidate, &proposed, remaining);
         let planned =
             call.plan_read(&call.scope, plan, |(_, read)| read.as_ref().map_or(0, read_bytes));
@@ -655,7 +669,8 @@ impl<'a> Exchange<'a> {
     async fn initialize(&mut self, authorizer: &Authorizer<'_>) -> Result<(), CloseConnection> {
         let mut missing: BTreeMap<_, (&Topic, Vec<_>)> = BTreeMap::new();
         for slice in self.partitions.chunks(MAX_PARTITIONS_PER_JOB) {
-            let (group, mut ids) = (self.request.group.clone(), slice.to_vec());
+            let group = self.request.group.clone();
+            let mut ids = slice.to_vec();
             let found = self.call.server.broker.read_local(move |broker| {
                 ids.retain(|(topic, index)| {
                     let log = partition_log(topic.as_u128(), index.cast_unsigned());
@@ -668,7 +683,8 @@ impl<'a> Exchange<'a> {
                 missing.entry(topic.id).or_insert((topic, Vec::new())).1.push(id);
             }
         }
-        let (call, group) = (self.call, &self.request.group.clone());
+        let call = self.call;
+        let group = &self.request.group.clone();
         let started = missing.into_values().map(|(topic, ids)| {
             start_offsets::initialize(call, group, topic).map(|result| (ids, result))
         });
@@ -690,7 +706,8 @@ impl<'a> Exchange<'a> {
         rules: DeliveryRules,
         transitions: &Transitions,
     ) {
-        let (ShareRequest { group, member, .. }, mut buffer) = (&self.request, Vec::new());
+        let ShareRequest { group, member, .. } = &self.request;
+        let mut buffer = Vec::new();
         let ranges = ShareRanges::encode(transitions, &mut buffer);
         let budget = in_flight_budget(self.call.server.broker.memory().state_bytes as u64);
         let action =
@@ -707,8 +724,10 @@ impl<'a> Exchange<'a> {
         claims: Vec<Claim<'_>>,
         acknowledging: Option<OwnedMutexGuard<()>>,
     ) -> Result<bool, CloseConnection> {
-        let (call, rules) = (self.call, delivery_rules(&group.settings));
-        let (authorizer, mut batch) = (call.context.authorizer(image), size_limited_write_batch());
+        let call = self.call;
+        let rules = delivery_rules(&group.settings);
+        let authorizer = call.context.authorizer(image);
+        let mut batch = size_limited_write_batch();
         image.require_group_configs(&mut batch, &group.id);
         for (id, transitions) in mem::take(&mut self.acknowledgements) {
             match find_partition(&authorizer, id) {
@@ -732,8 +751,8 @@ impl<'a> Exchange<'a> {
         let ids: Vec<_> = claims.iter().map(|claim| claim.id).collect();
         let (acquisitions, turns): (Vec<_>, Vec<_>) =
             claims.into_iter().map(Claim::into_acquisition).unzip();
-        let (session, connection) =
-            (Arc::clone(&self.session), Arc::clone(&call.context.producer_history));
+        let session = Arc::clone(&self.session);
+        let connection = Arc::clone(&call.context.producer_history);
         // The turns end in the job, since the jobs of different connections may be reordered.
         let written = call.server.broker.propose_with(move |broker| {
             let is_wanted = !connection.disconnected.initialized()
@@ -760,7 +779,8 @@ impl<'a> Exchange<'a> {
         {
             self.finish_acknowledgement(id, &transitions, outcome);
         }
-        let (mut has_acquired, mut has_lost_race) = (false, false);
+        let mut has_acquired = false;
+        let mut has_lost_race = false;
         for (acquisition, outcome) in acquisitions.into_iter().zip(outcomes) {
             if matches!(outcome, Outcome::RecordsChanged { .. }) {
                 has_acquired |= self.deliver(acquisition);
@@ -841,7 +861,8 @@ impl<'a> Exchange<'a> {
             _ => None,
         });
         let partition = self.partition(id);
-        (partition.records, partition.acquired) = (selection.batches.freeze(), acquired.collect());
+        partition.records = selection.batches.freeze();
+        partition.acquired = acquired.collect();
         count > 0
     }
 }
@@ -863,8 +884,10 @@ async fn read_and_select(
     read: TransactionalReadPlan,
     held_bytes: usize,
 ) -> Result<Result<Selection, ResponseError>, CloseConnection> {
-    let (memory, is_remote) = (&call.scope.memory, read.is_remote());
-    let (needs_io, scope) = (read.needs_io(), Arc::clone(&call.scope));
+    let memory = &call.scope.memory;
+    let is_remote = read.is_remote();
+    let needs_io = read.needs_io();
+    let scope = Arc::clone(&call.scope);
     let fetch = move || read.fetch(&scope.memory);
     let fetched = if needs_io { run_blocking(fetch).await? } else { fetch() };
     let (payloads, aborted) = match fetched {

@@ -38,7 +38,8 @@ pub(super) async fn prepare_group(
     let image = with_coordinator_timeout(barrier).await.map_err(to_api_error)?;
     let authorized = call.context.authorizer(&image).authorize_group(id);
     authorized.and_then(|()| validate_group_id(id)).map_err(to_api_error)?;
-    let (id, client) = (id.clone(), call.context.client_info());
+    let id = id.clone();
+    let client = call.context.client_info();
     let prepared = call.server.broker.run_in_coordinator(move |coordinator| {
         let group = coordinator.group(&id).map_err(to_api_error)?;
         if may_create && !group.exists(&id) {
@@ -71,7 +72,9 @@ pub(super) async fn write_changes(
         // The caller keeps its metadata meanwhile.
         let may_wait = call.server.limits.memory.check_may_wait();
         may_wait.map_err(|_| to_api_error(ResponseError::CoordinatorNotAvailable))?;
-        let (id, step, context) = (id.clone(), step.to_vec(), call.context.clone());
+        let id = id.clone();
+        let step = step.to_vec();
+        let context = call.context.clone();
         let sender = call.context.client.sender(&call.context.client_id);
         let proposed = call.server.broker.run_in_coordinator(move |coordinator| {
             let mut group = coordinator.group(&id).map_err(to_api_error)?;

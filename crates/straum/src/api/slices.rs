@@ -131,7 +131,8 @@ impl ApiCall {
     ) -> Result<Vec<(String, T)>, E> {
         self.expect_elements(usize::MAX);
         self.reserve(PAGE_BYTES).await?;
-        let (mut kept, mut last_id) = (Vec::new(), None);
+        let mut kept = Vec::new();
+        let mut last_id = None;
         loop {
             let mut page = read_page(last_id).await?;
             let Some((id, _)) = page.last() else { return Ok(kept) };
@@ -197,7 +198,8 @@ impl ApiCall {
         T: Weighed,
         F: Fn(&Broker, &RequestContext, &N, &P) -> T + Send + 'static,
     {
-        let (mut counts, mut inputs) = (Vec::new(), Vec::new());
+        let mut counts = Vec::new();
+        let mut inputs = Vec::new();
         for (name, partitions) in topics {
             counts.push((name.clone(), partitions.len()));
             inputs.extend(partitions.into_iter().map(|partition| (name.clone(), partition)));

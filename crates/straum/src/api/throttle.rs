@@ -82,7 +82,8 @@ impl<'a> Quota<'a> {
     /// Counts a throttled request in the metrics.
     pub(super) fn record_throttle(&self, time: Duration) {
         let ResolvedQuota { user, client_id, .. } = self.resolved;
-        let (user, client_id) = (user.unwrap_or_default(), client_id.unwrap_or_default());
+        let user = user.unwrap_or_default();
+        let client_id = client_id.unwrap_or_default();
         self.call.server.metrics.record_throttle(self.kind.key(), user, client_id, time);
     }
 

@@ -32,12 +32,14 @@ pub(crate) fn handle(
     request: &Arc<TxnOffsetCommitRequest>,
     context: &RequestContext,
 ) -> Result<ResponseAfterWrite<TxnOffsetCommitResponse>, ResponseError> {
-    let (id, transactional_id) = (&request.group_id, &request.transactional_id);
+    let id = &request.group_id;
+    let transactional_id = &request.transactional_id;
     let authorizer = context.authorizer(coordinator.broker().image());
     authorizer
         .validate_transactional_id(transactional_id)
         .and_then(|()| authorizer.authorize_group(id))?;
-    let (version, broker) = (context.version, coordinator.broker());
+    let version = context.version;
+    let broker = coordinator.broker();
     let transaction = match version {
         FIRST_VERSION_WITH_EPOCH_BUMP.. => IDENTIFIED_BY_EPOCH,
         _ if may_be_abandoned(context, broker, transactional_id) => transactions::NO_TRANSACTION,
@@ -57,7 +59,8 @@ pub(crate) fn handle(
         || !committer.member_id.is_empty()
         || committer.instance_id.is_some();
     let authorizer = context.authorizer(group.image);
-    let (mut batch, mut admitted) = (size_limited_write_batch(), Vec::new());
+    let mut batch = size_limited_write_batch();
+    let mut admitted = Vec::new();
     let max_metadata_len = group.image.group_settings(id).max_offset_metadata_len;
     let has_only_offsets = group.groups.get(id).is_none() && group.exists(id);
     let validate = group.groups.offset_commit_validator(id, &committer, group.now);
@@ -75,7 +78,8 @@ pub(crate) fn handle(
                     Err(error) => Err(error)?,
                 }
             }
-            let (offset, epoch) = (partition.committed_offset, partition.committed_leader_epoch);
+            let offset = partition.committed_offset;
+            let epoch = partition.committed_leader_epoch;
             let metadata = partition.committed_metadata.as_ref();
             check_metadata(metadata, max_metadata_len)?;
             let commit = OffsetCommit::new(log, offset, epoch, metadata);
@@ -84,7 +88,8 @@ pub(crate) fn handle(
         }));
     }
     drop(validate);
-    let (written, request) = (group.propose(batch), Arc::clone(request));
+    let written = group.propose(batch);
+    let request = Arc::clone(request);
     Ok(Box::pin(async move {
         let results = partition_results(admitted, written.await, move |outcome| {
             outcome_to_result(outcome, version)

@@ -37,7 +37,8 @@ pub(crate) async fn handle(
         call.context.authorizer(image).authorize_cluster().map_err(|error| {
             (error, "updating features requires Alter on the cluster".to_owned())
         })?;
-        let (current, mut batch) = (image.cluster_version(), WriteBatch::default());
+        let current = image.cluster_version();
+        let mut batch = WriteBatch::default();
         updates.iter().try_for_each(|update| validate(update, current, limit))?;
         if let Some(level) = target.filter(|level| level.cast_unsigned() > current.level)
             && !request.validate_only
@@ -68,7 +69,8 @@ fn validate(
     current: ClusterVersion,
     (max_level, limiting_broker): (u16, i32),
 ) -> Result<(), ApiError> {
-    let (name, requested) = (update.feature.as_str(), update.max_version_level);
+    let name = update.feature.as_str();
+    let requested = update.max_version_level;
     let reason = if name != ClusterVersion::FEATURE {
         let level = FEATURES.iter().find(|(known, _)| *known == name).map_or(0, |(_, it)| *it);
         (requested != level).then(|| format!("this broker supports only version {level}"))

@@ -18,7 +18,9 @@ const MAX_CONCURRENT_CHECKS: usize = 2;
 /// if the authorization id differs from the username.
 pub fn parse_message(message: &[u8]) -> Option<(&str, &[u8])> {
     let mut fields = message.split(|byte| *byte == 0);
-    let (authorization_id, user, password) = (fields.next()?, fields.next()?, fields.next()?);
+    let authorization_id = fields.next()?;
+    let user = fields.next()?;
+    let password = fields.next()?;
     let is_valid =
         (authorization_id.is_empty() || authorization_id == user) && fields.next().is_none();
     let is_valid = is_valid && !user.is_empty() && !password.is_empty();

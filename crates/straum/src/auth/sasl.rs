@@ -163,7 +163,8 @@ async fn find_credential(
     };
     let credential = stored.cloned().unwrap_or_else(|| users.fake_credential(scram, name));
     let version = users.credential_version(credential.mechanism, name);
-    let (name, source) = (name.to_owned(), Some((credential.mechanism, version)));
+    let name = name.to_owned();
+    let source = Some((credential.mechanism, version));
     let id = Some(credential.user_id);
     Ok((
         AuthenticatedUser { name, mechanism, expires_at: None, credential: source, id },

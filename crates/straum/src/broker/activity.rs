@@ -50,7 +50,8 @@ pub struct Traffic(pub [u64; 4]);
 
 impl Traffic {
     fn of(topic: &Topic) -> Self {
-        let (produced, fetched) = (&topic.traffic.produced, &topic.traffic.fetched);
+        let produced = &topic.traffic.produced;
+        let fetched = &topic.traffic.fetched;
         Self([produced.bytes(), produced.records(), fetched.bytes(), fetched.records()])
     }
 
@@ -222,8 +223,8 @@ impl Activity {
         else {
             return;
         };
-        let (latencies, topics) =
-            (metrics.produce_latencies(), self.read_traffic(&image, elapsed_ms));
+        let latencies = metrics.produce_latencies();
+        let topics = self.read_traffic(&image, elapsed_ms);
         let lag = self.read_lag(broker, now).await;
 
         let mut state = self.state();
@@ -237,14 +238,16 @@ impl Activity {
                 .as_ref()
                 .map(|lag| lag.by_group.values().copied().fold(0, u64::saturating_add)),
         };
-        (state.sampled_at_ms, state.latencies) = (now.elapsed_ms, latencies);
+        state.sampled_at_ms = now.elapsed_ms;
+        state.latencies = latencies;
         state.has_unwatched = lag.as_ref().is_none_or(|lag| lag.watched_bytes > MAX_WATCHED_BYTES);
         let (by_group, watched) = lag.map(|lag| (lag.by_group, lag.watched)).unzip();
         if let Some(watched) = watched {
             state.watched = Arc::new(watched);
             let epochs = shard_epochs(&image);
             if state.shard_epochs != epochs {
-                (state.shard_epochs, state.watched_since_ms) = (epochs, now.elapsed_ms);
+                state.shard_epochs = epochs;
+                state.watched_since_ms = now.elapsed_ms;
             }
         }
         let groups =
@@ -273,7 +276,8 @@ impl Activity {
     async fn read_lag(&self, broker: &BrokerHandle, now: Now) -> Option<LagReading> {
         broker.read_local(Broker::has_all_coordinators).await.ok()?.then_some(())?;
         let earlier = Arc::clone(&self.state().watched);
-        let (mut reading, mut scan) = (LagReading::default(), LagScan::default());
+        let mut reading = LagReading::default();
+        let mut scan = LagScan::default();
         for _ in 0..MAX_LAG_PAGES {
             let (page, rest) = broker.read_lag_page(scan).await.ok()?;
             for partition in page.into_iter().filter(|partition| partition.lag > 0) {
@@ -357,7 +361,8 @@ impl LagReading {
     fn watch(&mut self, lag: PartitionLag, earlier: &Watched, now: Now) {
         let PartitionLag { group, topic, partition, committed_offset, is_assigned, .. } = lag;
         let committed_offset = committed_offset.filter(|offset| *offset >= 0); // As clients do.
-        let (bytes, key) = (WATCHED_PARTITION_BYTES + group.len(), (group, topic, partition));
+        let bytes = WATCHED_PARTITION_BYTES + group.len();
+        let key = (group, topic, partition);
         let unchanged = earlier.get(&key).filter(|(offset, _)| *offset == committed_offset);
         let first_seen = is_assigned.then_some((committed_offset, now.elapsed_ms));
         let Some(entry) = unchanged.copied().or(first_seen) else { return };

@@ -189,8 +189,8 @@ impl Broker {
     pub(super) fn admit_growth(&mut self, batch: &WriteBatch) -> Result<u64, WriteError> {
         let brokers = self.membership().map_or(1, Membership::broker_count) as u64;
         let in_flight_bytes = brokers * self.admission.in_flight_bytes;
-        let (limit_bytes, used_bytes) =
-            (self.state_limit_bytes(), self.state_bytes() + in_flight_bytes);
+        let limit_bytes = self.state_limit_bytes();
+        let used_bytes = self.state_bytes() + in_flight_bytes;
         let transaction_bytes = self.engine().state_size().open_transaction_bytes;
         // Far from the limits, Produce does not pay for looking up its producers.
         let max_bytes = batch.len() as u64 * StateSize::MAX_APPEND_GROWTH_BYTES;
@@ -218,7 +218,8 @@ impl Broker {
         let growth_bytes = lasting_bytes + temporary.bytes;
         let lasting_bytes = brokers * lasting_bytes;
         temporary.bytes *= brokers;
-        let (reserve, reserve_bytes) = (&mut self.admission.reserve, limit_bytes / RESERVE_DIVISOR);
+        let reserve = &mut self.admission.reserve;
+        let reserve_bytes = limit_bytes / RESERVE_DIVISOR;
         if used_bytes + brokers * growth_bytes <= limit_bytes - reserve_bytes {
             *reserve = Reserve::default();
             return Ok(growth_bytes);

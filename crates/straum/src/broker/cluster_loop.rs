@@ -63,7 +63,8 @@ pub(super) struct ClusterState {
 
 impl ClusterState {
     pub(super) fn new(journal: SharedJournal, membership: Membership) -> Self {
-        let (proposals, reads) = (BTreeMap::new(), BTreeMap::new());
+        let proposals = BTreeMap::new();
+        let reads = BTreeMap::new();
         Self {
             journal,
             membership,
@@ -172,7 +173,8 @@ impl ClusterLoop {
     fn run_until_stopped(&mut self) -> Result<(), FatalError> {
         let events = self.cluster().journal.event_receiver();
         while self.run_once(system::now())? {
-            let (is_ready, timeout) = (self.cluster().is_ready, self.next_timeout());
+            let is_ready = self.cluster().is_ready;
+            let timeout = self.next_timeout();
             if is_ready && self.mailbox.jobs.poll() {
                 continue;
             }
@@ -280,7 +282,8 @@ impl ClusterLoop {
         let JournalProgress { applied, completed, barriers, refusing_peers } = progress;
         let now = self.broker.now;
         // Each change of the broker configs would otherwise rebuild all topics.
-        let (registers, mut seen) = (applied.registers.iter().map(|it| &**it), HashSet::new());
+        let registers = applied.registers.iter().map(|it| &**it);
+        let mut seen = HashSet::new();
         self.broker.update_image(registers.filter(|register| seen.insert(*register)));
         let changed =
             |prefix| applied.registers.iter().any(|register| register.starts_with(prefix));
@@ -300,8 +303,8 @@ impl ClusterLoop {
         }
         if changed(BROKER_PREFIX) || changed(PEER_SECRET) {
             cluster.update_peer_connections(now);
-            let (own_id, peer_ids) =
-                (cluster.membership.node_id(), cluster.membership.peer_node_ids(now));
+            let own_id = cluster.membership.node_id();
+            let peer_ids = cluster.membership.peer_node_ids(now);
             self.mailbox.publish_leaders(own_id, peer_ids);
         }
         let mut affects_shards = changed(COORDINATOR_PREFIX);

@@ -84,7 +84,8 @@ impl CoordinatorContext<'_> {
         let shard = self.broker.coordinated_shard(id).ok_or(ResponseError::NotCoordinator)?;
         self.accessed.insert(Shard::for_id(id));
         let Broker { coordinator, image, journal, now, .. } = &mut *self.broker;
-        let (groups, engine) = (coordinator.groups_mut(), journal.engine());
+        let groups = coordinator.groups_mut();
+        let engine = journal.engine();
         Ok(GroupContext { groups, image, engine, now: *now, shard, proposals: &mut self.proposals })
     }
 }

@@ -98,7 +98,8 @@ impl DelayedFetches {
 
     /// Purges completed fetches.
     pub fn purge_completed(&mut self) {
-        (self.added, self.retained) = (0, 0);
+        self.added = 0;
+        self.retained = 0;
         self.logs.retain(|_, wait_list| {
             wait_list.retain(|fetch| fetch.strong_count() > 0);
             wait_list.shrink_to(4 * wait_list.len());
@@ -163,7 +164,8 @@ mod tests {
 
     #[test]
     fn purge_frees_the_memory_of_a_list_that_is_still_in_use() {
-        let (mut delayed, fetch) = (DelayedFetches::default(), DelayedFetch::new());
+        let mut delayed = DelayedFetches::default();
+        let fetch = DelayedFetch::new();
         delayed.add(&fetch, ["a"].into_iter(), 1, false);
         delayed.add(&DelayedFetch::new(), std::iter::repeat_n("a", 10_000), 1, false);
         delayed.add(&fetch, ["b"].into_iter(), 1, false);

@@ -180,7 +180,8 @@ impl BrokerHandle {
         let settled_at = Instant::now() + CLUSTER_FORMATION_TIME;
         let mailbox =
             Mailbox { jobs: queued, published: sender, health: Arc::clone(&health), settled_at };
-        let (memory, cluster_versions) = (broker.options.memory, broker.options.cluster_versions);
+        let memory = broker.options.memory;
+        let cluster_versions = broker.options.cluster_versions;
         (Self { jobs, published, health, memory, cluster_versions }, mailbox)
     }
 

@@ -58,7 +58,8 @@ impl StorageHealth {
         if !error.is_corruption() {
             return false;
         }
-        let (mut state, file) = (self.lock(), error.file());
+        let mut state = self.lock();
+        let file = error.file();
         state.corrupt_reads += 1;
         state.logged_at.retain(|_, logged_at| logged_at.elapsed() < CORRUPTION_LOG_INTERVAL);
         if !state.logged_at.contains_key(file) {

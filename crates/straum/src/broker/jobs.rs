@@ -151,7 +151,8 @@ impl Job {
     /// Runs the job. Returns its duration, and the delay that [`JobQueue::run_next`] reports.
     fn run(self, broker: &mut Broker, timer: &mut JobTimer) -> (Duration, Duration) {
         let delays_others = self.request.is_none() && !broker.completions.is_empty();
-        let (cpu_before, started_at) = (delays_others.then(thread_cpu_time), timer.start());
+        let cpu_before = delays_others.then(thread_cpu_time);
+        let started_at = timer.start();
         (self.work)(broker);
         let elapsed = started_at.elapsed();
         let Some(request) = self.request else {
@@ -160,7 +161,8 @@ impl Job {
             return (elapsed, delay.unwrap_or_default());
         };
         if let Some(cpu_ms) = timer.record(elapsed) {
-            let (principal, host) = (&*request.client.principal, &request.client.host[1..]);
+            let principal = &*request.client.principal;
+            let host = &request.client.host[1..];
             let request = api_name(request.api_key);
             tracing::warn!(%request, principal, host, cpu_ms, "job held the broker's thread");
         }
@@ -399,9 +401,10 @@ mod tests {
         }
         let (handle, _exit) =
             BrokerHandle::start(Fixture::new().broker, Metrics::default()).unwrap();
-        let (request, (sender, has_request)) = (connection("a"), mpsc::channel());
-        let (probe, (release, released)) =
-            (Probe(Arc::downgrade(&request), sender), mpsc::channel::<()>());
+        let request = connection("a");
+        let (sender, has_request) = mpsc::channel();
+        let probe = Probe(Arc::downgrade(&request), sender);
+        let (release, released) = mpsc::channel::<()>();
         drop(
             CURRENT_REQUEST.sync_scope(request, || {
                 handle.run_in_coordinator(move |_| (released.recv(), probe))
@@ -426,7 +429,8 @@ mod tests {
                 RequestScope { authorization, ..Arc::into_inner(connection("a")).unwrap() };
             CURRENT_REQUEST.sync_scope(Arc::new(request), || handle.read_local(|_| ())).await
         };
-        let (old, now) = (2 * AUTHORIZATION_GRACE_PERIOD, Instant::now());
+        let old = 2 * AUTHORIZATION_GRACE_PERIOD;
+        let now = Instant::now();
 
         assert_eq!(run(old, current, Some(now + Duration::from_hours(1))).await, Ok(()));
         assert_eq!(run(Duration::ZERO, current + 1, Some(now)).await, Ok(()));
@@ -499,7 +503,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stream_of_new_connections_does_not_starve_an_old_one() {
-        let (mut jobs, mut order) = (Fixture::new(), String::new());
+        let mut jobs = Fixture::new();
+        let mut order = String::new();
         jobs.push(&connection("alice"), "AB", 1);
         for _ in 0..20 {
             jobs.push(&connection("alice"), ".", 1);

@@ -248,9 +248,10 @@ impl LocalLoop {
         self.broker.check_failure()?;
         let is_large = self.broker.engine().unsynced_bytes() >= OFFLOAD_SYNC_BYTES;
         let flush = self.broker.local_engine().begin_sync()?;
-        (self.unsynced_jobs, self.unsynced_time) = (0, Duration::ZERO);
-        let (image, completions) =
-            (Arc::clone(&self.broker.image), mem::take(&mut self.broker.completions));
+        self.unsynced_jobs = 0;
+        self.unsynced_time = Duration::ZERO;
+        let image = Arc::clone(&self.broker.image);
+        let completions = mem::take(&mut self.broker.completions);
         self.syncs.push_back(PendingSync { image, completions, started_at: Instant::now() });
         match flush {
             // If the disk thread has exited, `done` reports it.
@@ -262,7 +263,8 @@ impl LocalLoop {
 
     /// Sorts and rewrites segments, preferably while the disk is busy with an fsync.
     fn maintain_segments(&mut self) -> Result<(), JournalFailure> {
-        let (engine, started_at) = (self.broker.local_engine(), self.mailbox.jobs.timer.start());
+        let engine = self.broker.local_engine();
+        let started_at = self.mailbox.jobs.timer.start();
         let is_time_up = || started_at.elapsed() >= MAX_MAINTENANCE_TIME;
         engine.run_maintenance_until(is_time_up)?;
         self.is_sort_behind = is_time_up() && engine.has_pending_maintenance();

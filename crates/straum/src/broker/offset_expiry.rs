@@ -67,7 +67,8 @@ fn expire_offsets(context: &mut CoordinatorContext<'_>, group: &str, log: &str) 
     let broker = context.broker();
     let retention_ms = broker.image().broker_configs().offsets_retention_ms();
     let mut old: Vec<(GroupId, Vec<String>)> = Vec::new();
-    let (mut next, mut items) = (ExpirySweep::EmptyGroups(None), 0);
+    let mut next = ExpirySweep::EmptyGroups(None);
+    let mut items = 0;
     for (group, log, committed) in broker.engine().committed_offsets_from(group, log) {
         if items >= STEP_ITEMS {
             next = ExpirySweep::Offsets(group.into(), log.into());
@@ -103,10 +104,14 @@ fn remove_empty_groups(
     context: &mut CoordinatorContext<'_>,
     after: Option<&GroupId>,
 ) -> Option<ExpirySweep> {
-    let (broker, mut items) = (context.broker(), 0);
-    let (groups, now) = (broker.coordinator().groups(), broker.now());
+    let broker = context.broker();
+    let mut items = 0;
+    let groups = broker.coordinator().groups();
+    let now = broker.now();
     let retention_ms = broker.image().broker_configs().offsets_retention_ms();
-    let (mut unused, mut expired, mut last) = (Vec::new(), Vec::new(), None);
+    let mut unused = Vec::new();
+    let mut expired = Vec::new();
+    let mut last = None;
     for (id, group) in groups.iter_after(after.map(|id| id.as_str())) {
         items += item_weight(id);
         let has_expired = groups.have_last_assignments_expired(id, now);

@@ -41,8 +41,9 @@ mod tests {
 
     #[test]
     fn evicted_end_is_never_dated_earlier() {
-        let (mut ends, start, capacity) =
-            (TransactionEnds::default(), Instant::now(), CAPACITY as u64);
+        let mut ends = TransactionEnds::default();
+        let start = Instant::now();
+        let capacity = CAPACITY as u64;
         let time = |id| start + Duration::from_millis(id);
         (0..3 * capacity).for_each(|id| ends.record(id, time(id)));
         for id in 0..3 * capacity {

@@ -156,8 +156,10 @@ impl Compactor {
 
     /// Runs a compaction pass and logs its result.
     async fn run_pass(&self, candidate: CompactionCandidate) -> CompactionHistory {
-        let (topic, partition) = (candidate.topic_name.clone(), candidate.partition.number);
-        let (started_at, history) = (Instant::now(), candidate.history);
+        let topic = candidate.topic_name.clone();
+        let partition = candidate.partition.number;
+        let started_at = Instant::now();
+        let history = candidate.history;
         let disk_space = DiskSpaceGuard::new(candidate.data_dir.clone(), self.free_bytes);
         let log = LiveLog::new(
             &self.broker,
@@ -166,7 +168,8 @@ impl Compactor {
             disk_space,
             Arc::clone(&self.is_canceled),
         );
-        let (temp_dir, now_ms) = (self.temp_dir.clone(), candidate.now_ms);
+        let temp_dir = self.temp_dir.clone();
+        let now_ms = candidate.now_ms;
         let (done, outcome) = oneshot::channel();
         let work = move || {
             platform::lower_thread_priority();

@@ -64,8 +64,10 @@ pub async fn expire_idle_ids(broker: &BrokerHandle, metrics: &Metrics) -> Result
 
 /// Builds the next write. Unless `has_started`, it is empty until an item is well overdue.
 fn plan_slice(broker: &Broker, now_ms: u64, has_started: bool) -> WriteBatch {
-    let (engine, configs) = (broker.engine(), broker.image().broker_configs());
-    let (size, limit_bytes) = (engine.state_size(), broker.state_limit_bytes());
+    let engine = broker.engine();
+    let configs = broker.image().broker_configs();
+    let size = engine.state_size();
+    let limit_bytes = broker.state_limit_bytes();
     let is_scarce = broker.state_bytes() > limit_bytes / 4 * 3;
     let plan = |oldest_ms: Option<u64>, expiration_ms: u64, min_idle_ms, bytes| {
         // Ids that take little memory do not pay for a shortage that others have caused.

@@ -282,8 +282,8 @@ mod tests {
     /// Creates a broker with the default retention of a week and one record that is `age` days old.
     fn broker_with_record(age: u64) -> Broker {
         let mut broker = Broker::in_memory(time_after_days(0, 0));
-        let (log, time_ms) =
-            (broker.create_topic("t"), Some(time_after_days(0, 0).time_ms - age * DAY_MS));
+        let log = broker.create_topic("t");
+        let time_ms = Some(time_after_days(0, 0).time_ms - age * DAY_MS);
         broker.write(&Command::Append(Append { time_ms, ..Append::new(&log, b"v") }).into());
         broker
     }
@@ -317,8 +317,8 @@ mod tests {
 
     #[test]
     fn new_records_survive_one_check_regardless_of_timestamp() {
-        let (mut broker, mut last_check) =
-            (broker_with_record(30), RetentionCheckResult::default());
+        let mut broker = broker_with_record(30);
+        let mut last_check = RetentionCheckResult::default();
         enforce(&mut broker, &mut last_check);
         assert!(!is_log_empty(&broker));
         enforce(&mut broker, &mut last_check);
@@ -328,8 +328,8 @@ mod tests {
     #[test]
     fn stale_truncation_is_ignored_after_retention_is_disabled() {
         for is_topic_config in [true, false] {
-            let (mut broker, mut last_check) =
-                (broker_with_record(30), RetentionCheckResult::default());
+            let mut broker = broker_with_record(30);
+            let mut last_check = RetentionCheckResult::default();
             enforce(&mut broker, &mut last_check);
             let (_, truncation) = plan_retention_check(&broker, &mut last_check);
             assert!(!truncation.is_empty());
@@ -359,7 +359,8 @@ mod tests {
 
     #[test]
     fn clock_jump_expires_nothing() {
-        let (mut broker, mut last_check) = (broker_with_record(0), RetentionCheckResult::default());
+        let mut broker = broker_with_record(0);
+        let mut last_check = RetentionCheckResult::default();
         let commit = OffsetCommit::new(log_name(&broker), 1, -1, None).commit_command("g").into();
         broker.write(&commit);
         let mut is_retained_at = |now| {
@@ -382,7 +383,8 @@ mod tests {
     /// On object storage, each search is billed.
     #[test]
     fn partition_is_searched_again_only_when_oldest_record_expires() {
-        let (mut broker, mut last_check) = (broker_with_record(0), RetentionCheckResult::default());
+        let mut broker = broker_with_record(0);
+        let mut last_check = RetentionCheckResult::default();
         let searches = (0..9).map(|days| {
             broker.advance_to(time_after_days(days, 0));
             enforce(&mut broker, &mut last_check)

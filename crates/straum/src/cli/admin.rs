@@ -147,8 +147,8 @@ impl<A: clap::Subcommand> AdminArgs<A> {
         let properties = self.options.properties()?;
         let servers = &bootstrap_servers(self.bootstrap_server.as_ref(), &properties);
         let addresses = servers.split(',').map(parse_server).collect::<Result<Vec<_>>>()?;
-        let (connector, timeout) =
-            (self.options.connector(&properties, servers)?, self.options.timeout);
+        let connector = self.options.connector(&properties, servers)?;
+        let timeout = self.options.timeout;
         Ok(Client::with_request_timeout(connector, &addresses, timeout, timeout / 3))
     }
 }

@@ -34,7 +34,8 @@ pub(super) fn configure(budget_bytes: usize) {
 
 /// Starts a thread that returns free pages to the kernel while the process is near its budget.
 pub(super) fn start_trimming(budget_bytes: usize) -> io::Result<()> {
-    let (step_bytes, mut low_bytes) = (budget_bytes as u64 / 16, 0);
+    let step_bytes = budget_bytes as u64 / 16;
+    let mut low_bytes = 0;
     let watch = move || {
         loop {
             thread::sleep(CHECK_INTERVAL);
@@ -69,7 +70,8 @@ mod tests {
     fn free_pages_between_allocations_are_returned() {
         let pagemap = File::open("/proc/self/pagemap").unwrap();
         let is_resident = |address: &&usize| {
-            let (page, mut entry) = (**address / rustix::param::page_size(), [0; 8]);
+            let page = **address / rustix::param::page_size();
+            let mut entry = [0; 8];
             pagemap.read_exact_at(&mut entry, page as u64 * 8).unwrap();
             u64::from_ne_bytes(entry) >> 63 == 1
         };

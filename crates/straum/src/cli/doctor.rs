@@ -146,7 +146,8 @@ fn check_broker(
     let address = first.split_once("://").map_or(first, |(_, address)| address);
     let timeout = options.timeout / 3;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let (bootstrap, mut steps) = (Endpoint::bootstrap(address), Vec::new());
+    let bootstrap = Endpoint::bootstrap(address);
+    let mut steps = Vec::new();
     let report = |step: std::fmt::Arguments<'_>| steps.push(step.to_string());
     let connection = runtime.block_on(connector.connect_with_report(&bootstrap, timeout, report));
     for step in steps {
@@ -155,7 +156,8 @@ fn check_broker(
 
     let metadata =
         runtime.block_on(connection?.send(&MetadataRequest::default().with_topics(None)))?;
-    let (brokers, topics) = (metadata.brokers.len(), metadata.topics.len());
+    let brokers = metadata.brokers.len();
+    let topics = metadata.topics.len();
     writeln!(out, "✓ fetched metadata (brokers: {brokers}, topics: {topics})")?;
 
     let mut all_usable = brokers > 0;

@@ -89,7 +89,8 @@ impl ServeError {
     }
 
     pub(super) fn unusable(location: &impl ToString, source: impl Into<BoxError>) -> Self {
-        let (location, source) = (location.to_string(), source.into());
+        let location = location.to_string();
+        let source = source.into();
         if is_caused_by_full_disk(&source) {
             return Self::OutOfSpace { location, source };
         }

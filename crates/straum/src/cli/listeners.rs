@@ -92,7 +92,8 @@ impl BoundListener {
             advertised.clone().map(|(host, port)| ListenAddress { protocol: None, host, port });
         let listen = |socket: TcpSocket| {
             let socket = socket.listen(BACKLOG)?;
-            let (address, advertised) = (socket.local_addr()?, advertised.as_ref().map(display));
+            let address = socket.local_addr()?;
+            let advertised = advertised.as_ref().map(display);
             tracing::info!(%protocol, %address, advertised, "listening for Kafka clients");
             Ok(socket)
         };
@@ -187,7 +188,9 @@ mod tests {
         let count = |hosts: &[&str], port| {
             bind_host(&socket_addresses(hosts), port).map(|(sockets, _)| sockets.len()).ok()
         };
-        let (loopback, foreign_v6, foreign_v4) = ("127.0.0.1", "2001:db8::1", "192.0.2.1");
+        let loopback = "127.0.0.1";
+        let foreign_v6 = "2001:db8::1";
+        let foreign_v4 = "192.0.2.1";
         assert_eq!(count(&[loopback, foreign_v6], 0), Some(1));
         assert_eq!(count(&[foreign_v6], 0), None);
         let has_ipv6 = TcpListener::bind("[::1]:0").await.is_ok();

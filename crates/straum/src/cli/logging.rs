@@ -190,7 +190,8 @@ mod tests {
             tracing::warn!(error = %"a\nINFO \u{1b}[2J", long = %value, quoted = value, "failed");
         });
         let log = std::fs::read_to_string(file).unwrap();
-        let (cut, quoted) = (&value[1..], &value[2..]);
+        let cut = &value[1..];
+        let quoted = &value[2..];
         let expected =
             format!("failed error=a\\nINFO \\u{{1b}}[2J long={cut}… quoted=\"{quoted}…\"\n");
         assert!(log.ends_with(&expected), "{log}");

@@ -292,8 +292,8 @@ fn open_journal(
 ) -> Result<(SharedJournal, Now), ServeError> {
     // Probe the bucket while the journal is being read.
     let probe = runtime.spawn({
-        let (objects, has_bucket) =
-            (Arc::clone(&store.objects), store.profile != JournalProfile::Database);
+        let objects = Arc::clone(&store.objects);
+        let has_bucket = store.profile != JournalProfile::Database;
         async move {
             let probe = async { if has_bucket { objects.probe().await } else { Ok(()) } };
             let (probed, time_ms) = tokio::join!(probe, objects.read_clock_ms());
@@ -455,7 +455,8 @@ async fn serve(
 fn log_cluster_summary(broker: &Broker, settings: &Settings) {
     let image = broker.image();
     let cluster_id = image.cluster_id().unwrap_or_default();
-    let (cluster_name, node_id) = (settings.cluster_name.as_deref(), broker.node_id());
+    let cluster_name = settings.cluster_name.as_deref();
+    let node_id = broker.node_id();
     if broker.is_cluster_creator() {
         info!(cluster_name, %cluster_id, node_id, "created a new cluster");
     } else if settings.store.is_some() {
@@ -515,7 +516,8 @@ async fn start_listeners(
     }
     let mut endpoints = Vec::new();
     for bound in listeners {
-        let (listener, host) = (bound.listener.clone(), bound.address.host.clone());
+        let listener = bound.listener.clone();
+        let host = bound.address.host.clone();
         let sockets = bound.listen()?;
         let addresses = sockets.iter().filter_map(|socket| socket.local_addr().ok()).collect();
         for socket in sockets {
@@ -544,7 +546,8 @@ fn start_maintenance(settings: &Settings, server: &ServerState) {
     if disables_compaction(settings) {
         warn!("this broker compacts nothing, because of --log-cleaner-enable false");
     } else {
-        let (broker, metrics) = (server.broker.clone(), server.metrics.clone());
+        let broker = server.broker.clone();
+        let metrics = server.metrics.clone();
         tokio::spawn(compaction::run_compactor(broker, metrics, scratch_dir));
     }
 }

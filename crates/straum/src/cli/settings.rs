@@ -424,7 +424,8 @@ impl Settings {
     }
 
     pub(super) fn certificate_files(&self) -> Option<TlsFilePaths> {
-        let (certificate, key) = (self.tls_certificate.clone()?, self.tls_key.clone()?);
+        let certificate = self.tls_certificate.clone()?;
+        let key = self.tls_key.clone()?;
         Some(TlsFilePaths { certificate, key, client_ca: self.tls_client_ca.clone() })
     }
 }
@@ -579,7 +580,8 @@ pub(super) fn env_and_file_arguments(
     let mut arguments = Vec::new();
     for option in serve_command().get_arguments() {
         let name = option.get_long().unwrap_or_default();
-        let (environment, file) = (environment.remove(name), file.remove(name));
+        let environment = environment.remove(name);
+        let file = file.remove(name);
         if is_set(explicit, option.get_id().as_str()) {
             continue;
         }
@@ -690,7 +692,8 @@ fn read_config_file(file: &Path) -> Result<SettingValues, clap::Error> {
     let table: toml::Table = text.parse().map_err(|error: toml::de::Error| {
         // The error's own text quotes the line, which may hold a password.
         let before = &text[..text.floor_char_boundary(error.span().unwrap_or_default().start)];
-        let (line, reason) = (before.matches('\n').count() + 1, error.message());
+        let line = before.matches('\n').count() + 1;
+        let reason = error.message();
         usage_error(format!("{path} is not valid TOML: line {line}: {reason}"))
     })?;
     let to_text = |value: &toml::Value| match value {

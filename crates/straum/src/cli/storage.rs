@@ -265,8 +265,10 @@ fn run_action(
             let failed = StorageError::admin(&action, location);
             let assessment =
                 with_progress("Verifying", |progress| admin::verify(storage, format, progress));
-            let (assessment, verified_at) = (assessment.map_err(&failed)?, Instant::now());
-            let (report, mut quarantine) = (assessment.report(), None);
+            let assessment = assessment.map_err(&failed)?;
+            let verified_at = Instant::now();
+            let report = assessment.report();
+            let mut quarantine = None;
             if !report.damage.is_empty() {
                 // An interrupted repair cannot tell afterward what it has already given up.
                 Printer { out: io::stderr(), is_json: false }.findings(&report)?;
@@ -283,8 +285,8 @@ fn run_action(
             Ok(true)
         }
         Action::Dump { location } => {
-            let ((storage, location), mut is_intact) =
-                (&location.open(Access::Read, runtime)?, true);
+            let (storage, location) = &location.open(Access::Read, runtime)?;
+            let mut is_intact = true;
             let dumped = admin::dump(storage, format, &mut |item| {
                 is_intact &= !matches!(item, admin::DumpItem::Damage(_));
                 printer.dump_item(&item)
@@ -343,7 +345,8 @@ fn open(
         if journal.is_some() {
             return Err(UrlError::Combination.into());
         }
-        let (dir, name) = (Path::new(location), location.to_owned());
+        let dir = Path::new(location);
+        let name = location.to_owned();
         location::check_data_dir(dir)
             .map_err(|error| StorageError::Location(name.clone(), error.into(), journal_option))?;
         let storage = match access {

@@ -191,7 +191,8 @@ impl Connection {
             if error.kind() == io::ErrorKind::FileTooLarge {
                 return ClientError::TooLarge(format!("the response to {} is too large", api()));
             }
-            let (address, reason) = (&self.address, describe_io_error(&error, self.timeout));
+            let address = &self.address;
+            let reason = describe_io_error(&error, self.timeout);
             let line = format!("no response to {} from {address}: {reason}. {hint}", api());
             ClientError::Unreachable(line.trim_end_matches([' ', '.']).to_owned())
         })

@@ -78,7 +78,8 @@ impl Fetched {
                 producer: aborted.producer_id.cast_unsigned(),
                 first_offset: aborted.first_offset.cast_unsigned(),
             });
-        let (aborted, batches) = (aborted.collect(), data.records.unwrap_or_default());
+        let aborted = aborted.collect();
+        let batches = data.records.unwrap_or_default();
         Ok(Self { partition, fetch_offset, batches, aborted })
     }
 
@@ -113,7 +114,8 @@ impl Fetched {
         let mut aborted = AbortedBatchFilter::new(self.aborted.clone());
         for (offsets, bytes) in split_batches(&self.batches) {
             let unreadable = |reason: &str| {
-                let (subject, offset) = (Subject::partition(&self.partition), offsets.start);
+                let subject = Subject::partition(&self.partition);
+                let offset = offsets.start;
                 let line = format!("{subject}: the batch at offset {offset} {reason}");
                 (offset.cast_signed()..offsets.end.cast_signed(), ClientError::Invalid(line))
             };
@@ -135,7 +137,8 @@ impl Fetched {
             for _ in 0..header.count {
                 let record = records.next().ok_or_else(|| unreadable("has a malformed record"))?;
                 let offset = offsets.start.cast_signed().saturating_add(record.offset_delta.into());
-                let (timestamp_ms, size_bytes) = (record.time_ms, record.content.len());
+                let timestamp_ms = record.time_ms;
+                let size_bytes = record.content.len();
                 if let Some(content) = RecordContent::parse(record.content)
                     && offset >= self.fetch_offset
                     && visit(Record { offset, timestamp_ms, producer_id, size_bytes, content })
@@ -210,8 +213,8 @@ impl Client {
             response = self.send_to(leader, &request).await?;
         }
         check(response.error_code, None, || Subject::new("fetch"))?;
-        let (offsets, mut results): (Offsets, _) =
-            (offsets.iter().cloned().collect(), Results::new());
+        let offsets: Offsets = offsets.iter().cloned().collect();
+        let mut results = Results::new();
         for topic in response.responses {
             let by_id = ids.iter().find(|(_, id)| topic.topic.is_empty() && **id == topic.topic_id);
             let name = by_id.map_or(&**topic.topic, |(name, _)| name);
@@ -285,7 +288,8 @@ impl Consumer {
             (None, None) => return std::future::pending().await,
         };
         self.in_flight.remove(&leader);
-        let (mut fetched, mut error) = (Vec::new(), response.as_ref().err().cloned());
+        let mut fetched = Vec::new();
+        let mut error = response.as_ref().err().cloned();
         for result in response.into_iter().flat_map(Results::into_values) {
             match result {
                 Ok(data) if data.batches.is_empty() => {}
@@ -340,8 +344,9 @@ impl Consumer {
             offsets.rotate_left(first);
             let partitions: Vec<_> = offsets.iter().map(|(it, _)| it.clone()).collect();
             self.in_flight.insert(leader.clone(), partitions.clone());
-            let (client, isolation, has_failed) =
-                (self.client.clone(), self.isolation, self.has_failed);
+            let client = self.client.clone();
+            let isolation = self.isolation;
+            let has_failed = self.has_failed;
             let ids = TopicIds::from([(self.topic.name.clone(), self.topic.id)]);
             self.fetches.spawn(async move {
                 if has_failed {

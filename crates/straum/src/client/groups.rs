@@ -148,8 +148,10 @@ impl Group {
     }
 
     fn new(id: &str, group_type: &'static str, state: &str, members: Vec<Member>) -> Self {
-        let (id, state) = (id.to_owned(), state.to_owned());
-        let (partitions, errors) = (Vec::new(), Vec::new());
+        let id = id.to_owned();
+        let state = state.to_owned();
+        let partitions = Vec::new();
+        let errors = Vec::new();
         Self { id, group_type, state, coordinator: None, members, partitions, errors }
     }
 
@@ -229,7 +231,8 @@ impl Group {
         self.partitions.retain_mut(|entry| match logs.get(&entry.partition) {
             Some(Ok(Range { start, end })) => {
                 let position = entry.committed_offset.unwrap_or(*start).clamp(*start, *end);
-                (entry.log_start_offset, entry.log_end_offset) = (Some(*start), Some(*end));
+                entry.log_start_offset = Some(*start);
+                entry.log_end_offset = Some(*end);
                 entry.lag = entry.lag.or(Some(end.saturating_sub(position)));
                 true
             }
@@ -271,7 +274,8 @@ impl Client {
             check(response.error_code, None, || Subject::new("groups"))?;
             Ok(response.groups)
         });
-        let (mut groups, mut errors) = (BTreeMap::new(), Vec::new());
+        let mut groups = BTreeMap::new();
+        let mut errors = Vec::new();
         for response in responses.await?.into_values() {
             match response {
                 Ok(listed) => {
@@ -301,7 +305,8 @@ impl Client {
         ids: &[String],
         max_bytes: usize,
     ) -> Results<String, Group> {
-        let (mut groups, budget) = (Results::new(), Budget(max_bytes.into()));
+        let mut groups = Results::new();
+        let budget = Budget(max_bytes.into());
         for ids in ids.chunks(GROUPS_PER_REQUEST) {
             groups.extend(
                 self.route(ids.to_vec(), |to, ids| self.describe_groups_at(to, ids, &budget)).await,

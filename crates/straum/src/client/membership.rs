@@ -75,7 +75,8 @@ impl Membership {
     pub async fn heartbeat(&mut self) -> Result<()> {
         let response = match self.send_heartbeat(self.epoch).await {
             Err(error) if error.code().is_some_and(is_fenced) => {
-                (self.epoch, self.assigned) = (JOIN_EPOCH, BTreeSet::new());
+                self.epoch = JOIN_EPOCH;
+                self.assigned = BTreeSet::new();
                 return Ok(());
             }
             response => response?,
@@ -89,7 +90,8 @@ impl Membership {
                 topics.filter(|it| it.topic_id == self.topic.1).flat_map(|it| it.partitions);
             let assigned = assigned.collect();
             if self.assigned != assigned {
-                (self.assigned, interval) = (assigned, Duration::ZERO);
+                self.assigned = assigned;
+                interval = Duration::ZERO;
             }
         }
         if self.assigned.is_empty() {

@@ -42,7 +42,8 @@ impl NetworkConnector {
         limit: Duration,
         mut report: impl FnMut(fmt::Arguments<'_>) + Send,
     ) -> Result<Connection> {
-        let (address, started_at) = (&endpoint.address, Instant::now());
+        let address = &endpoint.address;
+        let started_at = Instant::now();
         let stream = timeout(limit, TcpStream::connect(address)).await;
         let stream = stream.map_err(io::Error::from).flatten();
         let stream = stream.and_then(|stream| stream.set_nodelay(true).map(|()| stream));
@@ -86,7 +87,8 @@ impl Connector for NetworkConnector {
 }
 
 fn connect_error(endpoint: &Endpoint, error: &io::Error, timeout: Duration) -> ClientError {
-    let (address, reason) = (&endpoint.address, describe_io_error(error, timeout));
+    let address = &endpoint.address;
+    let reason = describe_io_error(error, timeout);
     let hint = match error.kind() {
         io::ErrorKind::ConnectionRefused => "Check that the broker is running and listens there",
         io::ErrorKind::TimedOut => "Check firewalls and routes between this host and the broker",

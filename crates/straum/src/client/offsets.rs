@@ -91,7 +91,9 @@ impl Client {
         offsets: Results<TopicPartition, i64>,
         combine: impl Fn(i64, i64) -> T,
     ) -> Results<TopicPartition, T> {
-        let (mut combined, mut partitions, mut known) = (Results::new(), Vec::new(), Vec::new());
+        let mut combined = Results::new();
+        let mut partitions = Vec::new();
+        let mut known = Vec::new();
         for (partition, offset) in offsets {
             match offset {
                 Ok(offset) => {

@@ -106,7 +106,8 @@ impl Producer {
         } else {
             let (index, bytes) = &mut self.sticky;
             if *bytes >= MAX_BATCH_BYTES {
-                (*index, *bytes) = ((*index + 1) % self.partitions.len().max(1), 0);
+                *index = (*index + 1) % self.partitions.len().max(1);
+                *bytes = 0;
             }
             *bytes += content.len();
             *index
@@ -159,7 +160,8 @@ impl Producer {
 
     /// Encodes the first records of a queue, at least one. Returns their number and the batch.
     fn encode_batch(&self, queue: &Queue) -> Result<(u32, Bytes)> {
-        let (mut count, mut records) = (0, Vec::new());
+        let mut count = 0;
+        let mut records = Vec::new();
         for content in &queue.records {
             if count > 0 && records.len() + content.len() > self.max_batch_bytes {
                 break;
@@ -167,7 +169,8 @@ impl Producer {
             put_record(0, count, content, &mut records);
             count += 1;
         }
-        let ((id, epoch), now_ms) = (self.identity, system::now().time_ms.cast_signed());
+        let (id, epoch) = self.identity;
+        let now_ms = system::now().time_ms.cast_signed();
         let header =
             BatchHeader { count, base_time_ms: now_ms, max_time_ms: now_ms, ..EMPTY_HEADER };
         let producer = ProducerSequence { id, epoch, first_sequence: queue.first_sequence };

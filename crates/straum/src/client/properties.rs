@@ -25,7 +25,8 @@ fn unescape(text: &mut Chars<'_>) -> Option<char> {
 /// Splits `text` at the first unescaped delimiter. Returns the unescaped part before it, and the
 /// rest after it.
 fn take_until(text: &str, is_delimiter: impl Fn(char) -> bool) -> (String, &str) {
-    let (mut taken, mut rest) = (String::new(), text.chars());
+    let mut taken = String::new();
+    let mut rest = text.chars();
     while let Some(character) = rest.next() {
         match character {
             '\\' => taken.extend(unescape(&mut rest)),

@@ -72,7 +72,8 @@ async fn authenticate_with_scram(
     password: &[u8],
 ) -> Result<()> {
     let nonce = secure_random::<18>().ok_or_else(|| failure(connection, "no random nonce"))?;
-    let (user, nonce) = (user.replace('=', "=3D").replace(',', "=2C"), STANDARD.encode(nonce));
+    let user = user.replace('=', "=3D").replace(',', "=2C");
+    let nonce = STANDARD.encode(nonce);
     let client_first = format!("n={user},r={nonce}");
     let server_first = send_token(connection, format!("n,,{client_first}").into()).await?;
     let server_first = String::from_utf8_lossy(&server_first);

@@ -57,7 +57,8 @@ impl Topic {
             replicas: ids(&partition.replica_nodes),
             isr: ids(&partition.isr_nodes),
         });
-        let (id, is_internal) = (topic.topic_id, topic.is_internal);
+        let id = topic.topic_id;
+        let is_internal = topic.is_internal;
         Ok(Self { name: name.to_owned(), id, is_internal, placements: placements.collect() })
     }
 

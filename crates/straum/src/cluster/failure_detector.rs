@@ -50,7 +50,9 @@ impl FailureDetector {
     pub(super) fn record_ping(&mut self, id: i32, contacts: Vec<i32>, own_id: i32, now_ms: u64) {
         let peer = self.peers.entry(id).or_default();
         peer.has_heard_us |= contacts.contains(&own_id);
-        (peer.heard_at_ms, peer.contacts, peer.is_refusing) = (now_ms, contacts, false);
+        peer.heard_at_ms = now_ms;
+        peer.contacts = contacts;
+        peer.is_refusing = false;
     }
 
     /// Records a refused connection. Returns whether it is the first since the last ping.

@@ -79,7 +79,8 @@ pub fn respond_to_hello(
     binding: &ChannelBinding,
 ) -> Option<(HandshakeResponse, PeerSession)> {
     let mut ids = <&HandshakeHello>::try_from(hello).ok()?.as_slice();
-    let (initiator, responder) = (ids.get_i32(), ids.get_i32());
+    let initiator = ids.get_i32();
+    let responder = ids.get_i32();
     if responder != own_id {
         return None;
     }
@@ -196,7 +197,8 @@ mod tests {
 
     #[test]
     fn response_is_bound_to_hello_and_broker() {
-        let (first, second) = (build_hello(2, 3), build_hello(2, 3));
+        let first = build_hello(2, 3);
+        let second = build_hello(2, 3);
         let (to_first, _) = respond_to_hello(&SECRET, 3, &first, &NO_TLS).unwrap();
         assert!(verify_response(&SECRET, &second, &to_first, &NO_TLS).is_none());
         assert!(respond_to_hello(&SECRET, 4, &first, &NO_TLS).is_none());

@@ -337,7 +337,8 @@ impl SharedJournal {
         if self.is_unavailable() {
             return Err(Rejection::NoCapacity("storage is unavailable".into()));
         }
-        let (now_ns, token) = (self.now_ns(), self.next_token());
+        let now_ns = self.now_ns();
+        let token = self.next_token();
         self.replica.propose(now_ns, token, batch)?;
         self.proposals.insert(token, now_ns);
         let (count, since_ns) = self.in_flight;
@@ -378,7 +379,8 @@ impl SharedJournal {
             return;
         }
         self.history_checks += 1;
-        let (store, events) = (self.store.clone(), self.event_sender.clone());
+        let store = self.store.clone();
+        let events = self.event_sender.clone();
         let end = self.replica.journal_end();
         let required = (!self.is_ready()).then(|| self.replica.newest_data_objects().collect());
         let unseen: Vec<_> = match self.initial_segments.take() {
@@ -479,7 +481,8 @@ impl SharedJournal {
     /// # Errors
     /// Fails if the replica has failed or the storage has lost history. The broker must then stop.
     pub fn poll(&mut self) -> Result<JournalProgress, JournalError> {
-        let (ready, now_ns) = (self.replica.poll(), self.now_ns());
+        let ready = self.replica.poll();
+        let now_ns = self.now_ns();
         if let Some(failure) = self.failure.clone().or(ready.failure.map(JournalError::Replica)) {
             return Err(self.diagnose(failure));
         }
@@ -491,8 +494,8 @@ impl SharedJournal {
         if let Some((_, candidates)) =
             self.gc_candidates.take_if(|(token, _)| ready.read_barriers.contains(token))
         {
-            let (store, garbage) =
-                (self.store.clone(), self.replica.find_garbage(now_ns, &candidates));
+            let store = self.store.clone();
+            let garbage = self.replica.find_garbage(now_ns, &candidates);
             let unconfirmed = self.unconfirmed_segments();
             self.runtime.spawn(async move {
                 if history::may_delete_sources(&store, unconfirmed).await
@@ -557,7 +560,8 @@ impl SharedJournal {
 
     /// Starts the I/O for one effect. Its event is dropped if the broker has stopped by then.
     fn start_effect(&mut self, effect: Effect, now_ns: u64) {
-        let (store, events) = (self.store.clone(), self.event_sender.clone());
+        let store = self.store.clone();
+        let events = self.event_sender.clone();
         match effect {
             // The replica repeats a put that gets no response.
             Effect::Put { location: ObjectLocation::Entry(_), .. }
@@ -592,7 +596,8 @@ impl SharedJournal {
     /// a bucket the repetitions would crowd out the first attempts. So only the read of the next
     /// entry is repeated, and each repetition replaces the last. A database coalesces reads itself.
     fn get_entry(&mut self, position: Position, now_ns: u64) {
-        let (store, events) = (self.store.clone(), self.event_sender.clone());
+        let store = self.store.clone();
+        let events = self.event_sender.clone();
         let applied = self.replica.journal_end();
         let is_repeated = !store.profile.has_database() && self.entry_reads.contains_key(&position);
         if is_repeated && position != applied.position {
@@ -613,7 +618,8 @@ impl SharedJournal {
     /// Puts the next entry, and in a bucket then checks that the entry before it still exists. No
     /// later check could tell that the storage was emptied or restored between the two.
     fn put_entry(&mut self, entry: Bytes, now_ns: u64) {
-        let (store, events) = (self.store.clone(), self.event_sender.clone());
+        let store = self.store.clone();
+        let events = self.event_sender.clone();
         let end = self.replica.journal_end();
         let location = ObjectLocation::Entry(end.position);
         if store.profile.has_database() {
@@ -691,7 +697,8 @@ impl SharedJournal {
     /// Deletes the old entries that a snapshot has replaced.
     fn trim(&mut self) {
         let Some((snapshot, end)) = self.replica.newest_snapshot() else { return };
-        let (store, events) = (self.store.clone(), self.event_sender.clone());
+        let store = self.store.clone();
+        let events = self.event_sender.clone();
         let mut segments = self.unconfirmed_segments();
         self.trim_at_ns = u64::MAX;
         self.runtime.spawn(async move {
@@ -732,8 +739,10 @@ impl SharedJournal {
     fn collect_garbage(&mut self) {
         self.gc_at_ns = self.now_ns() + self.limits.gc_interval_ns;
         self.rewrite_at_ns = self.now_ns() + self.limits.rewrite_pause_ns();
-        let (store, events) = (Arc::clone(&self.store.objects), self.event_sender.clone());
-        let (age, is_in_use) = (self.limits.min_garbage_age, self.replica.data_objects_in_use());
+        let store = Arc::clone(&self.store.objects);
+        let events = self.event_sender.clone();
+        let age = self.limits.min_garbage_age;
+        let is_in_use = self.replica.data_objects_in_use();
         self.runtime.spawn(async move {
             match store.list_older_than(age, is_in_use).await {
                 Ok(locations) => _ = events.send(StorageEvent::OldObjects(locations)),
@@ -750,7 +759,8 @@ impl SharedJournal {
         own_address: &[u8],
         peers: &[PeerAddress],
     ) {
-        let (now_ns, secret) = (self.now_ns(), handshake::read_secret(self.engine()));
+        let now_ns = self.now_ns();
+        let secret = handshake::read_secret(self.engine());
         let events = self.event_sender.clone();
         let on_refusal = move |id| _ = events.send(StorageEvent::PeerRefused(id));
         let changes =
@@ -814,7 +824,8 @@ mod tests {
 
     #[test]
     fn only_the_next_entry_is_admitted_to_a_full_queue() {
-        let (queued, entry) = (PinnedMemory::default(), Bytes::from(vec![0; 6 << 20]));
+        let queued = PinnedMemory::default();
+        let entry = Bytes::from(vec![0; 6 << 20]);
         let admit = |is_next| admit_entry(EntryLookup::Found(entry.clone()), is_next, &queued);
         let events = [false, false, false, false, true].map(admit);
         let is_found = events.each_ref().map(|it| matches!(it.0, EntryLookup::Found(_)));

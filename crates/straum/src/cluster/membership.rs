@@ -234,7 +234,8 @@ impl Membership {
         now: Now,
     ) {
         let Some(conflict) = self.own_address.find_conflict(&other.address) else { return };
-        let (this_broker, other_broker) = (self.process.clone(), other.process.clone());
+        let this_broker = self.process.clone();
+        let other_broker = other.process.clone();
         if other.duplicates.contains(&self.instance_id) {
             self.rejection = Some(DuplicateAddress { this_broker, other_broker, conflict });
         } else if self.epoch.is_some_and(|own_epoch| own_epoch < epoch) && !self.is_leaving() {
@@ -310,7 +311,8 @@ impl Membership {
             let register = broker_register(*id);
             let mut batch = WriteBatch::from(delete_register(&register));
             batch.require_version(&register, engine.register(&register)?.0);
-            let (host, port) = (&address.host, address.port);
+            let host = &address.host;
+            let port = address.port;
             tracing::warn!(host, port, "a broker appears to have failed; evicting it");
             Some(batch)
         };
@@ -573,7 +575,8 @@ mod tests {
     use super::*;
 
     fn address_with_port(port: u16) -> BrokerAddress {
-        let (host, additional_listeners) = ("here".to_owned(), Vec::new());
+        let host = "here".to_owned();
+        let additional_listeners = Vec::new();
         BrokerAddress {
             host,
             port,
@@ -670,7 +673,8 @@ mod tests {
     fn console_sees_brokers_that_lack_a_listener() {
         use crate::metadata::security_protocol::SecurityProtocol::Ssl;
 
-        let (mut engine, now) = (Engine::in_memory(), time_at_ms(0));
+        let mut engine = Engine::in_memory();
+        let now = time_at_ms(0);
         let address = BrokerAddress { protocols: vec![Ssl], ..address_with_port(2) };
         let mut own =
             Membership::new(address, String::new(), SupportedVersions::default(), &engine, now);
@@ -690,7 +694,8 @@ mod tests {
         engine.write(&original.heartbeat_if_due(at_time(50_000)).unwrap()).unwrap();
         let start = |time_ms| join(2, &engine, at_time(time_ms));
         assert_eq!(start(51_000).peers(at_time(51_000)).len(), 1);
-        let (mut late, now) = (start(60_000), at_time(60_000));
+        let mut late = start(60_000);
+        let now = at_time(60_000);
         assert_eq!(late.peers(now).len(), 0);
 
         // New heartbeats prove that the bucket is not a copy, even if the clocks differ.

@@ -197,7 +197,8 @@ struct PeerConnection {
 impl PeerConnection {
     /// Sends messages until the channel is closed. Reconnects after an error.
     async fn run(self, mut messages: Receiver<QueuedMessage>, on_refusal: impl Fn(i32)) {
-        let (mut was_connected, mut backoff) = (false, RECONNECT_BACKOFF);
+        let mut was_connected = false;
+        let mut backoff = RECONNECT_BACKOFF;
         while !messages.is_closed() {
             let started_at = Instant::now();
             match timeout(HANDSHAKE_TIMEOUT, self.connect()).await {

@@ -49,7 +49,8 @@ pub(super) fn parse_with_long_strings<T: DeserializeOwned>(json: &[u8]) -> Resul
 }
 
 fn parse_within<T: DeserializeOwned>(json: &[u8], max_string_bytes: usize) -> Result<T> {
-    let (mut bytes, mut element_count) = (json.iter(), 0);
+    let mut bytes = json.iter();
+    let mut element_count = 0;
     while let Some(byte) = bytes.next() {
         let mut string_bytes = 0;
         match byte {

@@ -45,9 +45,10 @@ impl Caller {
     /// Charges a message to the user's `producer_byte_rate`, or returns the time until that is
     /// possible. A leader enforces the quota by muting the connection, which here ends with the call.
     pub(super) fn charge_produce(&self, bytes: usize) -> std::result::Result<(), Duration> {
-        let (server, principal) = (self.server(), &*self.connector.identity.principal);
-        let (image, user) =
-            (server.broker.image(), principal.strip_prefix("User:").unwrap_or(principal));
+        let server = self.server();
+        let principal = &*self.connector.identity.principal;
+        let image = server.broker.image();
+        let user = principal.strip_prefix("User:").unwrap_or(principal);
         let quota = image.client_quotas().resolve(QuotaKind::ProducerByteRate, user, CLIENT_ID);
         let Some(quota) = quota else { return Ok(()) };
         let meters = &server.limits.rate_meters;

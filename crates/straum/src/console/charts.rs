@@ -21,7 +21,8 @@ pub(super) async fn chart(caller: &Caller, subject: ChartSubject) -> Result {
     if !caller.may(Operation::Describe, subject.resource()) {
         return Err(ConsoleError::forbidden("These charts need the Describe permission."));
     }
-    let (mut shares, mut unknowns) = (Vec::new(), Unknowns::default());
+    let mut shares = Vec::new();
+    let mut unknowns = Unknowns::default();
     if let ChartSubject::Topic(name) | ChartSubject::Group(name) = &subject
         && name.len() > MAX_NAME_BYTES
     {
@@ -31,7 +32,8 @@ pub(super) async fn chart(caller: &Caller, subject: ChartSubject) -> Result {
             shares.extend(unknowns.check(report).into_iter().flat_map(|report| report.points));
         }
     }
-    let (now_ms, (sums, partial)) = (system::now().time_ms, sum_shares(shares));
+    let now_ms = system::now().time_ms;
+    let (sums, partial) = sum_shares(shares);
     // The newest samples may still be being taken.
     if partial.iter().any(|sum| sum.time_ms + 2 * SAMPLE_INTERVAL_MS < now_ms) {
         unknowns.add("the samples of a broker are missing, as happens when it stops or restarts");
@@ -63,7 +65,8 @@ fn sum_shares(shares: Vec<Point>) -> (Vec<Point>, Vec<Point>) {
             .and_modify(|(count, sum)| (*count, *sum) = (*count + 1, add(sum, &share)))
             .or_insert((1, share));
     }
-    let (mut complete, mut partial) = (Vec::new(), Vec::new());
+    let mut complete = Vec::new();
+    let mut partial = Vec::new();
     for (count, sum) in sums.into_values() {
         if count >= sum.broker_count { complete.push(sum) } else { partial.push(sum) }
     }

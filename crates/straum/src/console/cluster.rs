@@ -29,7 +29,8 @@ const MAX_TRANSACTION_PARTITIONS: usize = 20;
 
 /// Describes the cluster, omitting anything that the user is not authorized to see.
 pub(super) async fn describe_cluster(caller: &Caller) -> Result {
-    let (server, query) = (caller.server(), ReportQuery::default());
+    let server = caller.server();
+    let query = ReportQuery::default();
     let Some(image) = server.broker.fresh_image() else {
         // A stale broker serves no requests, but its warnings may explain why.
         let mut warnings = Report::new(server, &caller.connector.identity, &query).warnings;
@@ -88,7 +89,8 @@ async fn list_open_transactions(
 ) -> Result<(usize, Vec<OpenTransaction>)> {
     let by_broker =
         caller.client.list_open_transactions(MAX_TRANSACTIONS, MAX_TRANSACTION_PARTITIONS).await?;
-    let (mut total, mut oldest) = (0, Vec::new());
+    let mut total = 0;
+    let mut oldest = Vec::new();
     for (count, open) in by_broker.into_values().filter_map(|open| unknowns.check(open)) {
         total += count;
         oldest.extend(open);

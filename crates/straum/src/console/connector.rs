@@ -77,8 +77,10 @@ impl UserConnector {
     }
 
     fn connect_in_process(&self) -> Box<dyn Stream> {
-        let ((requests, input), (responses, far)) = (duplex(BUFFER_BYTES), duplex(BUFFER_BYTES));
-        let (server, client) = (Arc::clone(&self.server), self.identity.clone());
+        let (requests, input) = duplex(BUFFER_BYTES);
+        let (responses, far) = duplex(BUFFER_BYTES);
+        let server = Arc::clone(&self.server);
+        let client = self.identity.clone();
         let session = Session { console_user_id: self.user_id, ..Session::new(client) };
         // No limit counts this connection, so it must end with its call, even if it is not reading.
         let (mut closed, output) = split(far);
@@ -103,7 +105,8 @@ impl UserConnector {
         }
         let attempt = timeout(CONNECT_TIMEOUT, self.delegate_with_newest_secret(id, report)).await;
         let (stream, response) = attempt.map_err(io::Error::from).flatten().map_err(|cause| {
-            let (address, reason) = (&broker.address, describe_io_error(&cause, CONNECT_TIMEOUT));
+            let address = &broker.address;
+            let reason = describe_io_error(&cause, CONNECT_TIMEOUT);
             let error =
                 ClientError::Down(format!("broker {id} at {address} does not respond: {reason}"));
             // Other failures are quick to repeat, and may be particular to this user's request.

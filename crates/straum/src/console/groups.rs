@@ -281,13 +281,15 @@ async fn list_ids(
     for error in &errors {
         unknowns.add(error);
     }
-    let (needle, ids) = (name.to_lowercase(), listed.into_iter().map(|group| group.id));
+    let needle = name.to_lowercase();
+    let ids = listed.into_iter().map(|group| group.id);
     // `Describe` on the cluster is enough to list all groups, but not to describe them.
     let (ids, denied): (Vec<_>, Vec<_>) = ids
         .filter(|id| id.to_lowercase().contains(&needle))
         .partition(|id| caller.may(Operation::Describe, Resource::Group(id)));
     if !denied.is_empty() {
-        let (count, total) = (denied.len(), denied.len() + ids.len());
+        let count = denied.len();
+        let total = denied.len() + ids.len();
         unknowns.add(&format!("you lack the Describe permission on {count} of {total} groups"));
     }
     Ok((ids, errors.is_empty() && denied.is_empty()))
@@ -316,11 +318,15 @@ pub(super) async fn list_groups(caller: &Caller, query: GroupListQuery) -> Resul
     ids.sort_by_key(|id| !stalls.by_group.contains_key(id));
     let mut queue: VecDeque<_> = ids.chunks(MAX_GROUPS).map(<[_]>::to_vec).collect();
 
-    let (mut summaries, mut count, mut lag) = (Vec::new(), 0, Some(0_i64));
-    let (mut active_count, deadline) = (0, Instant::now() + TIME_BUDGET);
+    let mut summaries = Vec::new();
+    let mut count = 0;
+    let mut lag = Some(0_i64);
+    let mut active_count = 0;
+    let deadline = Instant::now() + TIME_BUDGET;
     while !queue.is_empty() {
         if Instant::now() > deadline {
-            let (total, unchecked) = (ids.len(), queue.iter().map(Vec::len).sum::<usize>());
+            let total = ids.len();
+            let unchecked = queue.iter().map(Vec::len).sum::<usize>();
             let checked = total - unchecked;
             unknowns.add(&format!("only {checked} of {total} groups were checked; filter by name"));
             is_complete = false;

@@ -152,7 +152,8 @@ mod tests {
 
     #[test]
     fn console_access_follows_listener_access() {
-        let (local, remote) = ("127.0.0.1:5", "192.0.2.2:5");
+        let local = "127.0.0.1:5";
+        let remote = "192.0.2.2:5";
         for (listeners, expected_local, expected_remote) in [
             (vec![bound_listener(Plaintext, "127.0.0.1:1")], Some(false), None),
             (vec![bound_listener(SaslSsl, "0.0.0.0:1")], Some(true), None),

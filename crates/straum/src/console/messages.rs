@@ -154,7 +154,8 @@ async fn initial_ranges(
     }
     let ranges = starts.into_iter().zip(ends.into_values()).filter_map(|((key, start), end)| {
         let TopicPartition { partition, .. } = key;
-        let (start, end) = (unknowns.check(start)?, unknowns.check(end)?);
+        let start = unknowns.check(start)?;
+        let end = unknowns.check(end)?;
         // A tail that is past the end has followed a deleted topic of the same name.
         let since = request.since.get(&partition).filter(|since| **since <= end);
         let start = since.map_or(start, |since| start.max(*since));
@@ -175,7 +176,8 @@ impl Search {
         while Instant::now() < deadline
             && let Some(mut range) = candidates.values().copied().max_by_key(ScanRange::urgency)
         {
-            let (offsets, selection) = (range.start..range.end, MatchesToKeep::First(PAGE_SIZE));
+            let offsets = range.start..range.end;
+            let selection = MatchesToKeep::First(PAGE_SIZE);
             let scan = reader.read(range.partition, offsets, selection).await;
             let scan = self.tolerate_outage(scan)?.unwrap_or_default();
             scan.problem.inspect(|problem| self.unknowns.add(problem));
@@ -267,7 +269,9 @@ async fn scan_range_tail(
     range: ScanRange,
     deadline: Instant,
 ) -> Result<TailScan> {
-    let (mut matches, mut end, mut step) = (Vec::new(), range.end, INITIAL_STEP);
+    let mut matches = Vec::new();
+    let mut end = range.end;
+    let mut step = INITIAL_STEP;
     let mut problem = None;
     // This ignores the deadline, to guarantee progress.
     let is_retrying_first_step = |end, step| end == range.end && step < INITIAL_STEP;

@@ -43,7 +43,8 @@ const TRANSACTIONS_PER_JOB: usize = 1_000;
 /// Returns the monitoring routes. `listeners` is `Some` if the HTTP server is bound to loopback;
 /// `/metrics` then checks the `Host` header against their names.
 pub(super) fn routes(server: &Arc<ServerState>, listeners: Option<Vec<ListenerInfo>>) -> Router {
-    let (ready_server, metrics_server) = (Arc::clone(server), Arc::clone(server));
+    let ready_server = Arc::clone(server);
+    let metrics_server = Arc::clone(server);
     let turn = Arc::default();
     let metrics = async move |headers: HeaderMap| {
         if let Some(listeners) = listeners.filter(|_| headers.contains_key(header::HOST)) {
@@ -150,7 +151,8 @@ struct PagedScrape {
 
 impl PagedScrape {
     fn new(server: Arc<ServerState>, turn: Arc<Mutex<()>>, scans: Vec<MetricScan>) -> Self {
-        let (scans, samples) = (scans.into(), Vec::new().into_iter());
+        let scans = scans.into();
+        let samples = Vec::new().into_iter();
         Self { server, turn, scans, has_header: false, samples, omitted_series: 0 }
     }
 
@@ -268,7 +270,8 @@ fn measure_broker(broker: &Broker) -> Measurements {
 
 #[rustfmt::skip] // One metric per line.
 fn measure_server(server: &ServerState, out: &mut Measurements) {
-    let (health, budget) = (server.broker.health(), &server.limits.memory);
+    let health = server.broker.health();
+    let budget = &server.limits.memory;
     let MemoryUsage { used_bytes, waiting_requests, evictions, heap_bytes } = budget.usage();
     out.add("straum_writes_blocked", u8::from(health.write_failure().is_some()), "1 while the broker cannot append records because its disk is full or its storage does not accept writes, and otherwise 0");
     out.add("straum_corrupt_reads_total", health.corrupt_reads(), "Reads by clients and by background maintenance that met a corrupt, truncated or missing file or object");
@@ -293,7 +296,9 @@ fn measure_process(usage: &ProcessUsage, out: &mut Measurements) {
 /// Returns the number of open transactions that this broker coordinates, and the age of the oldest
 /// in milliseconds.
 async fn count_open_transactions(server: &ServerState) -> Option<(usize, u64)> {
-    let (mut count, mut oldest_ms, mut next) = (0, 0, Some(String::new()));
+    let mut count = 0;
+    let mut oldest_ms = 0;
+    let mut next = Some(String::new());
     while let Some(first) = next {
         let page = read_local(server, move |broker| {
             let mut open = broker.engine().open_transactions_from(&first);
@@ -305,7 +310,8 @@ async fn count_open_transactions(server: &ServerState) -> Option<(usize, u64)> {
             (ages_ms, open.next().map(|(id, _)| id.to_owned()))
         });
         let (ages_ms, rest) = page.await?;
-        (count, next) = (count + ages_ms.len(), rest);
+        count = count + ages_ms.len();
+        next = rest;
         oldest_ms = ages_ms.into_iter().fold(oldest_ms, u64::max);
     }
     Some((count, oldest_ms))
@@ -331,7 +337,8 @@ mod tests {
 
     /// Starts a broker with two topics of 1,500 partitions, and a group that has committed in all.
     fn start_server(group: &str) -> Arc<ServerState> {
-        let (mut broker, mut batch) = (Broker::in_memory(Now::default()), WriteBatch::default());
+        let mut broker = Broker::in_memory(Now::default());
+        let mut batch = WriteBatch::default();
         for (id, name) in [(1, "a"), (2, "b")] {
             push_upsert_command(
                 &mut batch,

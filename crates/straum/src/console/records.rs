@@ -138,7 +138,8 @@ impl<'a> TopicReader<'a> {
         selection: MatchesToKeep,
     ) -> Result<ScanResult> {
         let turn = Arc::clone(&self.shared.turns).acquire_owned().await;
-        let (client, key) = (&self.caller.client, TopicPartition::new(&self.topic, partition));
+        let client = &self.caller.client;
+        let key = TopicPartition::new(&self.topic, partition);
         let offsets = [(key.clone(), range.start)].into();
         let fetched = match require_all(client.fetch(&offsets, self.isolation).await) {
             // The records were deleted after the search started.
@@ -211,7 +212,8 @@ impl Scanner {
             // The next read starts at the batch that failed, with all of the decompression budget.
             Err(_) if result.next_offset > fetched.fetch_offset => {}
             Err((offsets, error)) => {
-                (result.next_offset, result.problem) = (offsets.end, Some(error.to_string()));
+                result.next_offset = offsets.end;
+                result.problem = Some(error.to_string());
             }
         }
         result
@@ -231,7 +233,8 @@ impl Scanner {
         decoder: &mut Decoder,
         result: &mut ScanResult,
     ) {
-        let (offset, time_ms) = (record.offset, record.timestamp_ms);
+        let offset = record.offset;
+        let time_ms = record.timestamp_ms;
         result.next_offset = offset.saturating_add(1);
         result.scanned_bytes += record.size_bytes;
         if self.filter.matches(&record.content, decoder) {
@@ -273,7 +276,8 @@ mod tests {
     }
 
     fn scan_until(fetched: &Fetched, caller: Weak<()>, deadline: Instant) -> ScanResult {
-        let (filter, selection) = (Arc::default(), MatchesToKeep::Last);
+        let filter = Arc::default();
+        let selection = MatchesToKeep::Last;
         let scanner =
             Scanner { filter, registry: None, max_display_bytes: 1, end: 9, selection, caller };
         scanner.scan(fetched, &Decompressor::new(MAX_DECOMPRESSED_BYTES), deadline)
@@ -282,20 +286,23 @@ mod tests {
     #[test]
     fn scan_stops_at_decompression_limit_and_on_cancellation() {
         let large = vec![0; MAX_DECOMPRESSED_BYTES / 2];
-        let (fetched, caller) = (fetched(&[&large, &large, &large]), Arc::new(()));
+        let fetched = fetched(&[&large, &large, &large]);
+        let caller = Arc::new(());
         assert_eq!(scan(&fetched, Arc::downgrade(&caller)).next_offset, 2);
         assert_eq!(scan(&fetched, Weak::new()).next_offset, 0);
     }
 
     #[test]
     fn scan_that_is_out_of_time_visits_one_record() {
-        let (fetched, caller) = (fetched(&[b"a", b"b"]), Arc::new(()));
+        let fetched = fetched(&[b"a", b"b"]);
+        let caller = Arc::new(());
         assert_eq!(scan_until(&fetched, Arc::downgrade(&caller), Instant::now()).next_offset, 1);
     }
 
     #[test]
     fn corrupt_batch_is_reported_and_skipped() {
-        let (mut fetched, caller) = (fetched(&[b"a"]), Arc::new(()));
+        let mut fetched = fetched(&[b"a"]);
+        let caller = Arc::new(());
         let mut bytes = fetched.batches.to_vec();
         *bytes.last_mut().unwrap() ^= 1;
         fetched.batches = bytes.into();

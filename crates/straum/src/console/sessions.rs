@@ -81,7 +81,8 @@ impl SessionStore {
             let message = "Invalid username or password.";
             return Err(ConsoleError(StatusCode::UNAUTHORIZED, message.into()));
         }
-        let (cookie, mut sessions) = (random_token()?, self.lock());
+        let cookie = random_token()?;
+        let mut sessions = self.lock();
         // The user with the most sessions loses one, so that nobody can end those of all others.
         let count = |user: &str| sessions.values().filter(|entry| entry.user == user).count();
         let oldest = sessions
@@ -91,7 +92,8 @@ impl SessionStore {
         if let Some(oldest) = oldest.filter(|_| sessions.len() >= MAX_SESSIONS) {
             sessions.remove(&oldest);
         }
-        let (user, last_used_at) = (credentials.user, Instant::now());
+        let user = credentials.user;
+        let last_used_at = Instant::now();
         sessions.insert(cookie.clone(), SessionEntry { user, credential_versions, last_used_at });
         Ok(cookie)
     }
@@ -127,7 +129,8 @@ mod tests {
     #[test]
     fn session_of_a_user_without_credentials_is_ended() {
         let image = MetadataImage::load(&Engine::in_memory(), AclOptions::default()).unwrap();
-        let (user, last_used_at) = ("eve".to_owned(), Instant::now());
+        let user = "eve".to_owned();
+        let last_used_at = Instant::now();
         let credential_versions = credential_versions(&image, &user);
         let sessions = SessionStore::default();
         let entry = SessionEntry { user, credential_versions, last_used_at };

@@ -88,7 +88,8 @@ impl ShareStatus {
 
     /// `visible` is sorted.
     fn of(broker: &Broker, id: &str, visible: &[TopicPartition]) -> Self {
-        let (image, mut unchecked_runs) = (broker.image(), MAX_CHECKED_RUNS);
+        let image = broker.image();
+        let mut unchecked_runs = MAX_CHECKED_RUNS;
         let settings = image.group_settings(id).share;
         let dead_letter_problem =
             dead_letter_topic(image, &settings).err().map(|it| it.to_string());

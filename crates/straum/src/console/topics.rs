@@ -151,8 +151,11 @@ fn keep_known<K: Ord, V>(results: Results<K, V>, unknowns: &mut Unknowns) -> BTr
 /// Lists one page of the matching topics, sorted by name.
 pub(super) async fn list_topics(caller: &Caller, query: TopicListQuery) -> Result {
     // Metadata for all topics would take time and memory for each partition of the cluster.
-    let (image, needle) = (caller.server().broker.read_barrier().await?, query.name.to_lowercase());
-    let (mut page, mut count, mut partition_count) = (Vec::new(), 0, 0);
+    let image = caller.server().broker.read_barrier().await?;
+    let needle = query.name.to_lowercase();
+    let mut page = Vec::new();
+    let mut count = 0;
+    let mut partition_count = 0;
     for topic in image.topics_from("") {
         if topic.name.to_lowercase().contains(&needle)
             && caller.may(Operation::Describe, Resource::Topic(&topic.name))
@@ -164,7 +167,8 @@ pub(super) async fn list_topics(caller: &Caller, query: TopicListQuery) -> Resul
             partition_count += topic.partition_count();
         }
     }
-    let (mut partitions, mut has_all) = (Vec::new(), true);
+    let mut partitions = Vec::new();
+    let mut has_all = true;
     for (name, partition_count) in &page {
         if partitions.len() + partition_count <= MAX_MEASURED_PARTITIONS {
             partitions.extend(partitions_of(name, *partition_count));
@@ -197,7 +201,8 @@ pub(super) async fn list_topics(caller: &Caller, query: TopicListQuery) -> Resul
 /// Describes a topic's partitions and all its configs.
 pub(super) async fn describe_topic(caller: &Caller, query: TopicQuery) -> Result {
     let topic = caller.client.describe_topic(&query.topic).await?;
-    let (partitions, resource) = (topic.partitions(), Resource::Topic(&topic.name));
+    let partitions = topic.partitions();
+    let resource = Resource::Topic(&topic.name);
     let mut measurements = Measurements::take(caller, &partitions).await?;
     // Read after the high watermarks, or a record that is appended in between would look unstable.
     let stable = caller.client.resolve_offsets(&partitions, OffsetSpec::Stable).await;

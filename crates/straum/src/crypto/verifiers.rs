@@ -383,7 +383,8 @@ mod tests {
 
     #[test]
     fn long_or_large_chain_is_rejected_even_for_a_pinned_certificate() {
-        let (verifier, now) = (ClientVerifier::new(truststore(&["v1"])), Year2100.current_time());
+        let verifier = ClientVerifier::new(truststore(&["v1"]));
+        let now = Year2100.current_time();
         for (count, bytes, is_accepted) in [(10, 1_000, true), (11, 1, false), (1, 17_000, false)] {
             let padding = vec![CertificateDer::from(vec![0; bytes]); count];
             match verifier.verify_client_cert(&load("v1"), &padding, now.unwrap()) {

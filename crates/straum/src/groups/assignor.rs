@@ -136,7 +136,8 @@ fn assign_uniform(
         }
     }
     // Members above the average give first, so that few partitions move.
-    let (total, members) = (loads.counts.iter().sum::<usize>(), previous.len().max(1));
+    let total = loads.counts.iter().sum::<usize>();
+    let members = previous.len().max(1);
     let mut balance = |floor| balance(topics, &mut owners, &mut loads, floor, budget);
     balance(total.div_ceil(members)).and_then(|_| balance(total / members)).ok();
     while balance(0) == Ok(true) {}
@@ -160,7 +161,8 @@ fn keep_valid_assignments(
     let indexes: HashMap<_, _> = topics.iter().map(|topic| topic.id).zip(0_usize..).collect();
     let mut owners: Owners =
         topics.iter().map(|topic| vec![UNASSIGNED; topic.partitions.into()]).collect();
-    let (mut counts, mut class_of) = (vec![0; previous.len()], vec![0; previous.len()]);
+    let mut counts = vec![0; previous.len()];
+    let mut class_of = vec![0; previous.len()];
     let mut order = Vec::new();
     for (class, members) in (0..).zip(classes) {
         for member in members.iter().copied() {
@@ -204,7 +206,8 @@ fn balance(
             if loads.counts[usize::from(*owner)] > floor.max(least_count + 1) {
                 loads.adjust(*owner, -1);
                 loads.adjust(least_loaded, 1);
-                (*owner, has_moved) = (least_loaded, true);
+                *owner = least_loaded;
+                has_moved = true;
                 (least_count, least_loaded) = loads.least_loaded(topic, budget)?;
             }
         }
@@ -236,7 +239,8 @@ impl MemberLoads {
 
     fn adjust(&mut self, member: u16, delta: isize) {
         let class = usize::from(self.class_of[usize::from(member)]);
-        let (count, order) = (&mut self.counts[usize::from(member)], &mut self.order[class]);
+        let count = &mut self.counts[usize::from(member)];
+        let order = &mut self.order[class];
         order.remove(&(*count, member));
         *count = count.saturating_add_signed(delta);
         order.insert((*count, member));

@@ -132,7 +132,8 @@ impl ClassicGroup {
         (settings, allowance): (&GroupSettings, Allowance),
         now_ms: u64,
     ) -> Result<DelayedResponse<JoinGroupResponse>, ResponseError> {
-        let (id, instance) = (info.id.clone(), request.group_instance_id.as_ref());
+        let id = info.id.clone();
+        let instance = request.group_instance_id.as_ref();
         if !self.has_common_protocol(request) {
             return Err(ResponseError::InconsistentGroupProtocol);
         }
@@ -372,7 +373,8 @@ impl ClassicGroup {
         allowance: Allowance,
         now_ms: u64,
     ) -> Result<DelayedResponse<SyncGroupResponse>, ResponseError> {
-        let (id, instance) = (&request.member_id, request.group_instance_id.as_ref());
+        let id = &request.member_id;
+        let instance = request.group_instance_id.as_ref();
         self.check_generation(id, instance, request.generation_id)?;
         let differs = |requested: &Option<StrBytes>, actual| {
             requested.as_ref().is_some_and(|name| name != actual)
@@ -421,7 +423,8 @@ impl ClassicGroup {
         let entries: HashMap<_, _> =
             entries.map(|entry| (&entry.member_id, &*entry.assignment)).collect();
         let assignment = |member: &ClassicMember| entries.get(member.id()).copied().unwrap_or(&[]);
-        let (mut old_bytes, mut new_bytes) = (0, 0);
+        let mut old_bytes = 0;
+        let mut new_bytes = 0;
         for member in self.members.iter() {
             old_bytes += assignment_memory_bytes(&member.state.assignment);
             new_bytes += assignment_memory_bytes(assignment(member));
@@ -563,7 +566,9 @@ impl ClassicGroup {
     /// Returns the sorted ids of the subscribed topics. Returns `None` if a subscription cannot be
     /// parsed, as with members that are not consumers, or if there are too many names to look up.
     pub(super) fn subscribed_topics(&self, image: &MetadataImage) -> Option<Vec<Uuid>> {
-        let (mut topics, mut previous, mut lookups) = (Vec::new(), None, 0);
+        let mut topics = Vec::new();
+        let mut previous = None;
+        let mut lookups = 0;
         for member in self.members.iter() {
             let metadata = member.metadata(&self.protocol);
             // Most members have the same topics. They follow the version and their count.

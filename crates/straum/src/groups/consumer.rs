@@ -331,7 +331,8 @@ impl ConsumerGroup {
         &self,
         committer: &OffsetCommitter<'_>,
     ) -> impl Fn(PartitionId) -> Result<(), ResponseError> + use<'_> {
-        let (member, generation) = (self.members.get(committer.member_id), committer.generation);
+        let member = self.members.get(committer.member_id);
+        let generation = committer.generation;
         move |partition| {
             if generation < 0 && self.members.is_empty() {
                 return Ok(()); // Admin clients, and consumers with manually assigned partitions.

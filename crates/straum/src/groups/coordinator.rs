@@ -105,8 +105,8 @@ impl GroupCoordinator {
         if let Some((_, polled_ms)) = &mut self.assignor {
             *polled_ms = now.elapsed_ms;
         } else if let Some(job) = self.groups.start_job(image).map(Arc::new) {
-            let (builder, shared) =
-                (thread::Builder::new().name("assignor".into()), Arc::clone(&job));
+            let builder = thread::Builder::new().name("assignor".into());
+            let shared = Arc::clone(&job);
             match builder.spawn(move || shared.run()) {
                 Ok(thread) => self.assignor = Some((thread, now.elapsed_ms)),
                 Err(_) => self.groups.finish_job(job.run(), now),
@@ -164,7 +164,8 @@ impl GroupCoordinator {
                 work += self.groups.restore_next(&mut registers, now)?;
             }
             if let Some((next, _)) = registers.next() {
-                (state.loading, self.is_loading) = (Some((epoch, next.to_owned())), true);
+                state.loading = Some((epoch, next.to_owned()));
+                self.is_loading = true;
             } else {
                 self.groups.finish_restore(shard);
                 self.last_load_id += 1;
@@ -204,7 +205,8 @@ impl GroupCoordinator {
             let mut batch = WriteBatch::default();
             loaded.fence(&mut batch);
             for (name, value) in changes {
-                let (proposed, value) = (&mut state.proposed_parts, value.as_deref());
+                let proposed = &mut state.proposed_parts;
+                let value = value.as_deref();
                 multipart_values::push_write_commands(&mut batch, engine, proposed, &name, value);
             }
             (shard, batch)

@@ -222,7 +222,8 @@ impl GroupScan {
         if self.is_share_group {
             return self.read_share_partitions(page);
         }
-        let (engine, image) = (page.engine, page.image);
+        let engine = page.engine;
+        let image = page.image;
         if !page.charge(self.unresolved.as_ref().map_or(0, Assignments::work)) {
             return false;
         }
@@ -387,7 +388,8 @@ impl LagScan {
 
     /// Moves to the next group or phase. Returns the group, unless it is to be skipped.
     fn next_group(&mut self, coordinator: &GroupCoordinator, engine: &Engine) -> Option<GroupScan> {
-        let (groups, after) = (coordinator.groups(), mem::take(&mut self.last_id));
+        let groups = coordinator.groups();
+        let after = mem::take(&mut self.last_id);
         if self.phase == Phase::WithMembers {
             let Some((id, group)) = groups.iter_after(after.as_deref()).next() else {
                 self.phase = if self.skips_consumer_groups {

@@ -414,7 +414,8 @@ impl<S: MemberState> Members<S> {
                 saved_assignment: SavedValue::default(),
             }
         };
-        (member.info_bytes, member.last_seen_ms) = (info.memory_bytes(), now_ms);
+        member.info_bytes = info.memory_bytes();
+        member.last_seen_ms = now_ms;
         member.saved_info.may_have_changed = true;
         let previous = mem::replace(&mut member.info, info);
         let index = self.position(member.id()).unwrap_or_else(|index| index);

@@ -99,7 +99,8 @@ mod tests {
 
     #[test]
     fn parts_that_are_still_in_flight_are_deleted() {
-        let (mut engine, (mut batch, mut proposed)) = (Engine::in_memory(), Default::default());
+        let mut engine = Engine::in_memory();
+        let (mut batch, mut proposed) = Default::default();
         for value in [Some(&vec![0; 2 * MAX_VALUE_BYTES][..]), None] {
             push_write_commands(&mut batch, &engine, &mut proposed, "a", value);
         }

@@ -71,7 +71,9 @@ impl PartitionSet {
 
     /// Returns the partitions that are also in `other`, and those that are not.
     pub(super) fn split(&self, other: &Self) -> (Self, Self) {
-        let (mut inside, mut outside, mut others) = (Vec::new(), Vec::new(), other.ranges());
+        let mut inside = Vec::new();
+        let mut outside = Vec::new();
+        let mut others = other.ranges();
         for mut range in self.0.iter().copied() {
             for overlap in overlaps(range, &mut others) {
                 if range.start < overlap.start {

@@ -118,7 +118,8 @@ impl AssignmentJob {
         let mut subscriptions = Subscriptions::default();
         let mut topic_indexes = HashMap::<Uuid, u32>::default();
         let mut classes = HashMap::<Vec<u32>, usize>::default();
-        let (mut matched, mut subscribed_topics) = (("", Vec::new()), 0);
+        let mut matched = ("", Vec::new());
+        let mut subscribed_topics = 0;
         for members in alike {
             let Subscriber { client, topic_names, pattern, .. } = &self.members[members[0]];
             if **pattern != *matched.0 {
@@ -132,7 +133,8 @@ impl AssignmentJob {
                     continue;
                 };
                 indexes.push(*topic_indexes.entry(topic.id).or_insert_with(|| {
-                    let (id, partitions) = (topic.id, lossless_cast(topic.partition_count()));
+                    let id = topic.id;
+                    let partitions = lossless_cast(topic.partition_count());
                     subscriptions.topics.push(SubscribedTopic {
                         id,
                         partitions,
@@ -183,8 +185,11 @@ fn matching_topics<'a>(
     let edge_work = transition_cost.saturating_sub(nfa.states().len()) / 8;
     let config = DFA::config().cache_capacity(DFA_CACHE_BYTES).skip_cache_capacity_check(true);
     let dfa = DFA::builder().configure(config).build_from_nfa(nfa).map_err(|_| TOO_MUCH_WORK)?;
-    let (mut cache, mut built_bytes) = (dfa.create_cache(), 0);
-    let (mut topics, mut matches, mut dead_prefix) = (image.topics_from(""), Vec::new(), None);
+    let mut cache = dfa.create_cache();
+    let mut built_bytes = 0;
+    let mut topics = image.topics_from("");
+    let mut matches = Vec::new();
+    let mut dead_prefix = None;
     while let Some(topic) = topics.next() {
         if let Some(prefix) = dead_prefix.take().filter(|prefix| topic.name.starts_with(prefix)) {
             budget.spend(4 * LOOKUP_WORK)?;
@@ -220,7 +225,8 @@ mod tests {
 
     #[test]
     fn scan_agrees_with_regex_and_skips_dead_prefixes() {
-        let (mut engine, mut batch) = (Engine::in_memory(), WriteBatch::default());
+        let mut engine = Engine::in_memory();
+        let mut batch = WriteBatch::default();
         let names = (0..2_000).map(|n| format!("{}{}", ["a", "ab.", "b-", "orders"][n % 4], n / 4));
         for (id, name) in (1..).zip(names) {
             let configs = TopicConfigs::default();

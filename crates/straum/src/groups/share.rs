@@ -255,7 +255,8 @@ impl ShareGroup {
         let member = self.members.get_mut(id).filter(|it| it.state.topics_version != version);
         let Some(member) = member else { return };
         let assigned = assign(member.info(), image);
-        let (old_bytes, new_bytes) = (member.state.memory_bytes(), assignment_bytes(&assigned));
+        let old_bytes = member.state.memory_bytes();
+        let new_bytes = assignment_bytes(&assigned);
         if allowance.admits(old_bytes, new_bytes, Growth::ExistingMember) {
             member.state.topics_version = version;
             if assigned != member.state.assigned {

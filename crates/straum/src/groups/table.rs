@@ -205,7 +205,8 @@ impl Groups {
         while let Some((name, value)) = registers.next_if(|(name, _)| name.starts_with(register)) {
             values.push((&name[register.len()..], value));
         }
-        let (mut members, mut rest) = (Vec::new(), values.iter().peekable());
+        let mut members = Vec::new();
+        let mut rest = values.iter().peekable();
         while let Some((name, info)) = rest.next() {
             let serial = name.strip_prefix('/').and_then(|serial| serial.parse().ok());
             let assignment =
@@ -217,8 +218,10 @@ impl Groups {
         let (id, shard) = (GroupId(id.clone()), Shard::for_id(&id));
         self.shards[shard.index()].is_restoring = true;
         let tracked = self.insert(id.clone(), group, tenant);
-        (tracked.empty_since_ms, tracked.stored) = (stored.empty_since_ms, Some(stored));
-        let (bytes, mut register_bytes) = (tracked.measure_bytes(), 0);
+        tracked.empty_since_ms = stored.empty_since_ms;
+        tracked.stored = Some(stored);
+        let bytes = tracked.measure_bytes();
+        let mut register_bytes = 0;
         tracked.measure_registers(&mut register_bytes);
         self.register_bytes += register_bytes;
         self.update_bookkeeping(shard, &id, now);
@@ -491,7 +494,8 @@ impl Groups {
     /// [`finish_job`](Self::finish_job) before the next call.
     pub fn start_job(&mut self, image: &MetadataImage) -> Option<AssignmentJob> {
         let ((turn, serial), id) = self.queue.pop_first()?;
-        (self.current_turn, self.assigning) = (turn, Some(id.clone()));
+        self.current_turn = turn;
+        self.assigning = Some(id.clone());
         let tracked = self.tracked_mut(&id, serial)?;
         tracked.turn = None;
         match &mut tracked.group {

@@ -408,7 +408,8 @@ mod tests {
     fn index_agrees_with_linear_scan_before_and_after_reload() {
         for seed in 0..200 {
             let rng = &mut fastrand::Rng::with_seed(seed);
-            let (mut acls, mut all) = (enforced_acls([]), BTreeSet::new());
+            let mut acls = enforced_acls([]);
+            let mut all = BTreeSet::new();
             for _ in 0..30 {
                 let binding = random_binding(rng);
                 let is_new = rng.u8(..4) > 0;
@@ -471,8 +472,10 @@ mod tests {
     fn any_topic_is_authorized_unless_denials_cover_all_grants() {
         let is_authorized = |specs: &[(Permission, PatternType, &str)]| {
             let bindings = specs.iter().map(|(permission, pattern, name)| {
-                let (principal, host) = (ALICE.principal.to_owned(), WILDCARD.to_owned());
-                let (resource, name) = (ResourceType::Topic, (*name).to_owned());
+                let principal = ALICE.principal.to_owned();
+                let host = WILDCARD.to_owned();
+                let resource = ResourceType::Topic;
+                let name = (*name).to_owned();
                 let resources = ResourcePattern { resource, pattern: *pattern, name };
                 let operation = Operation::Write;
                 let entry =

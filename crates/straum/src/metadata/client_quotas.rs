@@ -192,7 +192,8 @@ mod tests {
             (None, name("c")),
             (None, default()),
         ];
-        let (mut quotas, kind) = (ClientQuotas::default(), QuotaKind::ProducerByteRate);
+        let mut quotas = ClientQuotas::default();
+        let kind = QuotaKind::ProducerByteRate;
         for (level, (user, client_id)) in (1..).zip(levels.into_iter().rev()) {
             let expected = ResolvedQuota {
                 rate: level.into(),

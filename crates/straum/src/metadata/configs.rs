@@ -379,7 +379,8 @@ pub(super) fn apply_change(
             }
             _ => format!("expected {}. {}", values.describe(), def.effect.documentation()),
         };
-        let (name, value) = (name.to_owned(), value.into_owned());
+        let name = name.to_owned();
+        let value = value.into_owned();
         return Err(ConfigError::InvalidValue { name, value, reason });
     }
     configs.insert(name.to_owned(), value.into_owned());
@@ -752,8 +753,8 @@ mod tests {
             assert!(matches!(result, Err(ConfigError::TooLong(_, 64))), "{result:?}");
         }
 
-        let (mut configs, name) =
-            (TopicConfigs::default(), "leader.replication.throttled.replicas");
+        let mut configs = TopicConfigs::default();
+        let name = "leader.replication.throttled.replicas";
         configs.alter(name, ConfigChange::Set(&["0:0"; 1_000].join(","))).unwrap();
         assert!(std::ptr::eq(configs.clone().overrides(), configs.overrides()));
         assert!(

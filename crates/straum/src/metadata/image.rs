@@ -173,9 +173,11 @@ impl MetadataImage {
             let image = Arc::make_mut(image);
             let configs = Arc::make_mut(&mut image.broker_configs);
             if register == BROKER_CONFIGS {
-                (configs.dynamic_configs, image.dynamic_configs_version) = (values, version);
+                configs.dynamic_configs = values;
+                image.dynamic_configs_version = version;
             } else {
-                (configs.static_configs, image.static_configs_version) = (values, version);
+                configs.static_configs = values;
+                image.static_configs_version = version;
             }
             image.propagate_broker_configs();
         } else if let Some(id) = register.strip_prefix(GROUP_CONFIGS_PREFIX) {

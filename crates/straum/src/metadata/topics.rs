@@ -157,7 +157,8 @@ impl Topic {
 
     #[cfg(test)]
     pub(crate) fn with_replicas(id: Uuid, replicas: ReplicaPlacement) -> Self {
-        let (configs, replicas) = (TopicConfigs::default(), Arc::new(replicas));
+        let configs = TopicConfigs::default();
+        let replicas = Arc::new(replicas);
         let (logs, traffic, pin) = Default::default();
         Self { name: "t".into(), id, version: 1, configs, replicas, logs, traffic, pin }
     }

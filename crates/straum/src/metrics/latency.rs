@@ -20,7 +20,8 @@ impl Metrics {
     pub fn produce_latencies(&self) -> Latencies {
         // The library exposes a histogram's counts only by encoding them.
         let labels = RequestLabels { request: ApiNameLabel(ApiKey::Produce as i16) };
-        let (mut registry, mut text) = (Registry::default(), String::new());
+        let mut registry = Registry::default();
+        let mut text = String::new();
         registry.register("produce", "", self.0.requests.get_or_create(&labels).clone());
         encode(&mut text, &registry).ok();
         let values = |name| {
@@ -69,12 +70,16 @@ impl Latencies {
     /// `None` if there were no requests.
     pub fn quantile_seconds(&self, quantile: f64) -> Option<f64> {
         let rank = quantile * self.count()?;
-        let (mut lower, mut upper, mut below) = (0.0, MIN_LATENCY_SECONDS, 0.0);
+        let mut lower = 0.0;
+        let mut upper = MIN_LATENCY_SECONDS;
+        let mut below = 0.0;
         for count in self.cumulative.into_iter().take(LATENCY_BUCKETS.into()).map(f64::from) {
             if count >= rank {
                 return Some(lower + (upper - lower) * (rank - below) / (count - below));
             }
-            (lower, upper, below) = (upper, 2.0 * upper, count);
+            lower = upper;
+            upper = 2.0 * upper;
+            below = count;
         }
         Some(lower)
     }

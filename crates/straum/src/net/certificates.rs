@@ -49,7 +49,8 @@ pub(super) fn subject(certificate: &[u8]) -> Option<String> {
 /// Formats `TYPE=value`. The value is hexadecimal DER if the type has no keyword or the value is
 /// not a string.
 fn format_attribute(attribute: &AttributeTypeAndValue) -> Option<String> {
-    let (oid, value) = (attribute.attr_type().to_id_string(), attribute.attr_value());
+    let oid = attribute.attr_type().to_id_string();
+    let value = attribute.attr_value();
     let keyword =
         KEYWORDS.iter().find(|(keyword_oid, _)| *keyword_oid == oid).map(|(_, keyword)| *keyword);
     if let (Some(keyword), Some(text)) = (keyword, decode_string(value)) {

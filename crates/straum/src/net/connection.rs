@@ -141,7 +141,8 @@ pub async fn serve(
     let idle_bytes =
         if session.client.protocol.has_tls() { TLS_CONNECTION_BYTES } else { CONNECTION_BYTES };
     let account = &server.limits.memory.open_account(session.client.account_name(), idle_bytes);
-    let (_evictable, abort_guard) = (account.blocked(BlockedOn::Broker), AbortGuard(account));
+    let _evictable = account.blocked(BlockedOn::Broker);
+    let abort_guard = AbortGuard(account);
     let (stop_writer, writer_stop) = oneshot::channel::<()>();
     // Each half stops the other: the writer stops when no requests remain, and the reader stops
     // when responses can no longer be written.
@@ -189,7 +190,8 @@ pub async fn serve(
             () = wait_for_writer_stop(writer_stop) => Ok(()),
         }
     };
-    let (reading, writing) = (pin!(reading), pin!(writing));
+    let reading = pin!(reading);
+    let writing = pin!(writing);
     let both = pin!(join_with_ordered_polling(reading, writing));
     let user = || identity.user_hash.load(Ordering::Relaxed);
     let ((read, _stop_writer), written) = server.limits.network_turns.run(user, both).await;
@@ -208,7 +210,8 @@ async fn join_with_ordered_polling<A, B>(
 ) -> (A, B) {
     let filter = Arc::new(WakeFilter::default());
     let waker = Waker::from(Arc::clone(&filter));
-    let (mut first_output, mut second_output) = (None, None);
+    let mut first_output = None;
+    let mut second_output = None;
     poll_fn(|task| {
         filter.task.register(task.waker());
         if first_output.is_none() {
@@ -433,7 +436,8 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
             let is_produce = self.buffer_at_least(length.min(2), server).await?
                 && self.buffer.starts_with(&produce);
             // The socket is not read meanwhile, so the client may be long gone.
-            let (_blocked, started_at) = (self.allow_eviction_while_idle(), Instant::now());
+            let _blocked = self.allow_eviction_while_idle();
+            let started_at = Instant::now();
             if is_produce {
                 if let Some(barrier) = self.produce_barrier.take()
                     && barrier.await.is_err()
@@ -502,8 +506,8 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
         }
         let mut frame = BytesMut::with_capacity(length);
         frame.put(mem::take(&mut self.buffer));
-        let (deadline, mut blocked) =
-            (Instant::now() + REQUEST_TIMEOUT, self.account.blocked(BlockedOn::Transfer));
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let mut blocked = self.account.blocked(BlockedOn::Transfer);
         while frame.len() < length {
             match timeout_at(deadline, self.input.read_buf(&mut frame)).await?? {
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
@@ -604,8 +608,8 @@ impl<W: AsyncWrite + Unpin> ResponseWriter<'_, W> {
         if !is_small {
             self.flush_buffer().await?;
         }
-        let (mut reader, mut blocked) =
-            (ResponseFrameReader::new(frame, server, self.account), None);
+        let mut reader = ResponseFrameReader::new(frame, server, self.account);
+        let mut blocked = None;
         while !reader.is_empty() {
             let in_memory: BufList = iter::from_fn(|| reader.take_in_memory_part()).collect();
             let bytes = in_memory.chain(reader.read_next_from_disk().await?);
@@ -622,7 +626,8 @@ impl<W: AsyncWrite + Unpin> ResponseWriter<'_, W> {
     }
 
     async fn flush_buffer(&mut self) -> io::Result<()> {
-        let (buffer, _memory) = (mem::take(&mut self.buffer), self.buffered.take());
+        let buffer = mem::take(&mut self.buffer);
+        let _memory = self.buffered.take();
         write_all(&mut self.output, &buffer[..], self.account, &mut None).await
     }
 }

@@ -84,7 +84,8 @@ impl<'a> ResponseFrameReader<'a> {
         let batches = self.next_batches();
         self.parts.nth(batches.len() - 1);
         let size_bytes = total_bytes(&batches);
-        let (mut is_read, mut spare) = (false, Vec::new());
+        let mut is_read = false;
+        let mut spare = Vec::new();
         if let Some(task) = self.read_ahead_task.take() {
             (is_read, spare) = task.await.map_err(|_| BrokerError::ShuttingDown)?;
             mem::swap(&mut self.buffer, &mut spare);
@@ -101,7 +102,8 @@ impl<'a> ResponseFrameReader<'a> {
         let max_bytes =
             if self.read_ahead_memory.is_some() { READ_AHEAD_BYTES } else { WRITE_CHUNK_BYTES };
         let parts = self.parts.as_slice().iter().skip_while(|part| on_disk_batch(part).is_none());
-        let (mut batches, mut size_bytes) = (Vec::new(), 0);
+        let mut batches = Vec::new();
+        let mut size_bytes = 0;
         for next in parts.map_while(on_disk_batch) {
             size_bytes += next.size_bytes();
             if size_bytes > max_bytes && !batches.is_empty() {
@@ -136,8 +138,8 @@ impl<'a> ResponseFrameReader<'a> {
         self.buffer.resize(total_bytes(&batches).max(self.buffer.len()), 0);
         let mut read = read_batches(&batches, false, &mut self.buffer);
         if let Ok(false) = read {
-            let (remaining, mut buffer) =
-                (self.take_batches_to_prefetch(), mem::take(&mut self.buffer));
+            let remaining = self.take_batches_to_prefetch();
+            let mut buffer = mem::take(&mut self.buffer);
             let memory = self.account.try_reserve_spare(READ_THREAD_BYTES);
             let blocking_read = move || {
                 let to_prefetch = batches.iter().cloned().chain(remaining).collect();

@@ -127,7 +127,8 @@ fn spawn_connection(
     listener: &Arc<ListenerConfig>,
 ) {
     let (connection, registration) = Connection::new(peer.ip());
-    let (mut admission, mut queued) = (None, None);
+    let mut admission = None;
+    let mut queued = None;
     if listener.tls.is_none() && !listener.protocol.has_sasl() {
         admission = admit(server, &connection, None);
     } else if let Some(slot) = server.auth.unauthenticated.try_acquire(&connection) {
@@ -141,7 +142,8 @@ fn spawn_connection(
         return;
     }
     let guards = (server.limits.connections.track(), server.metrics.track_connection());
-    let (server, listener) = (Arc::clone(server), Arc::clone(listener));
+    let server = Arc::clone(server);
+    let listener = Arc::clone(listener);
     tokio::spawn(async move {
         let _guards = guards;
         let mut exceeded = None;
@@ -308,7 +310,8 @@ fn tls_session(
     stream: &TlsStream<TcpStream>,
     listener: &ListenerConfig,
 ) -> Result<Session, CloseConnection> {
-    let (subject, channel_binding) = (client_subject(stream), channel_binding(stream.get_ref().1));
+    let subject = client_subject(stream);
+    let channel_binding = channel_binding(stream.get_ref().1);
     let must_be_broker = unauthenticated.must_be_broker
         || subject.is_none() && listener.client_auth == ClientAuth::Required;
     if must_be_broker || listener.protocol.has_sasl() {

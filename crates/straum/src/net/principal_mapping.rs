@@ -83,7 +83,8 @@ fn parse_rule(text: &str) -> Result<(Rule, &str), InvalidRule> {
 /// Parses a replacement in Java's syntax, where `$1_a` is group 1 followed by `_a`. As in Kafka,
 /// the number of a group that does not exist is literal text.
 fn parse_replacement(text: &str, pattern: &Regex) -> Option<Vec<Piece>> {
-    let (mut pieces, mut characters) = (Vec::new(), text.chars());
+    let mut pieces = Vec::new();
+    let mut characters = text.chars();
     while let Some(character) = characters.next() {
         let rest = characters.as_str();
         pieces.push(match character {
@@ -156,14 +157,17 @@ impl Rule {
         }
         // Java's `replaceAll`. Unlike the crate's, it also replaces an empty match that follows
         // another match, and the name must be the one that the ACLs from Kafka have.
-        let (mut name, mut copied, mut start) = (Vec::new(), 0, 0);
+        let mut name = Vec::new();
+        let mut copied = 0;
+        let mut start = 0;
         while start <= subject.len()
             && let Some(captures) = pattern.captures_at(subject, start)
         {
             let found = captures.get_match();
             name.extend(&subject[copied..found.start()]);
             expand(replacement, &captures, &mut name);
-            (copied, start) = (found.end(), found.end() + usize::from(found.is_empty()));
+            copied = found.end();
+            start = found.end() + usize::from(found.is_empty());
         }
         name.extend(&subject[copied..]);
         Some(convert_case(&String::from_utf8_lossy(&name)))

@@ -154,9 +154,11 @@ mod tests {
     #[test]
     fn gzip_stops_within_a_batch_and_leaves_nothing_in_the_next() {
         for length in [1, GZIP_STEP_BYTES, 2 * GZIP_STEP_BYTES + 1] {
-            let (has_started, other) = (Cell::new(false), vec![7; 2 * GZIP_STEP_BYTES]);
+            let has_started = Cell::new(false);
+            let other = vec![7; 2 * GZIP_STEP_BYTES];
             compress_gzip(&other, Compression::best(), || has_started.replace(true)).unwrap_err();
-            let (mut records, mut decoded) = (vec![0; length], Vec::new());
+            let mut records = vec![0; length];
+            let mut decoded = Vec::new();
             fastrand::Rng::with_seed(1).fill(&mut records);
             let compressed = compress_gzip(&records, Compression::fast(), || false).unwrap();
             flate2::read::GzDecoder::new(&*compressed).read_to_end(&mut decoded).unwrap();

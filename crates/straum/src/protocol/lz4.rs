@@ -68,7 +68,9 @@ pub(super) fn decompress(frame: &[u8], mut fits: impl FnMut(usize) -> bool) -> O
 /// Adds up the sequences of a block, each of which is some literals and a match. Returns `None` if
 /// the block is empty or too large, or ends in a way that liblz4 rejects.
 fn decompressed_size(block: &[u8], max_bytes: usize) -> Option<usize> {
-    let (mut position, mut size, mut last_match_start) = (0, 0, None);
+    let mut position = 0;
+    let mut size = 0;
+    let mut last_match_start = None;
     loop {
         let token = *block.get(position)?;
         position += 1;
@@ -90,7 +92,8 @@ fn decompressed_size(block: &[u8], max_bytes: usize) -> Option<usize> {
 /// Reads a length that starts in a token, and may continue at `position`.
 #[inline]
 fn read_length(in_token: u8, block: &[u8], position: &mut usize) -> Option<usize> {
-    let (mut length, mut continues) = (usize::from(in_token), in_token == 0x0F);
+    let mut length = usize::from(in_token);
+    let mut continues = in_token == 0x0F;
     while continues {
         let byte = *block.get(*position)?;
         *position += 1;

@@ -41,8 +41,8 @@ impl<'a> Iterator for RecordHeaders<'a> {
 impl<'a> RecordContent<'a> {
     /// Parses a record's content. Returns `None` if it is malformed before the headers.
     pub fn parse(mut bytes: &'a [u8]) -> Option<Self> {
-        let (key, value) =
-            (read_nullable_bytes(&mut bytes).ok()?, read_nullable_bytes(&mut bytes).ok()?);
+        let key = read_nullable_bytes(&mut bytes).ok()?;
+        let value = read_nullable_bytes(&mut bytes).ok()?;
         let remaining = read_varint(&mut bytes)?;
         Some(Self { key, value, headers: RecordHeaders { remaining, rest: bytes } })
     }

@@ -185,7 +185,8 @@ thread_local! {
 
 /// Decompresses concatenated gzip members.
 fn decompress_gzip(compressed: &[u8], limit: &Decompressor) -> io::Result<Vec<u8>> {
-    let (mut input, mut body) = (Cursor::new(compressed.to_vec()), Vec::new());
+    let mut input = Cursor::new(compressed.to_vec());
+    let mut body = Vec::new();
     GZIP_DECODER.with_borrow_mut(|member| {
         while input.position() < compressed.len() as u64 {
             member.reset(input);

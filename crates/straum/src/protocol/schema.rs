@@ -282,7 +282,8 @@ impl FieldSkipper<'_> {
         self.remaining_elements =
             remaining.filter(|_| count <= MAX_TAGGED_FIELDS).ok_or(SchemaError::LimitExceeded)?;
         for _ in 0..count {
-            let (found, length) = (self.read_varint()?, self.read_varint()? as usize);
+            let found = self.read_varint()?;
+            let length = self.read_varint()? as usize;
             let has_other_length = |field: &Field| matches!(field.kind, FieldKind::Tagged { tag, bytes } if tag == found && bytes != length);
             if fields.iter().any(has_other_length) {
                 return Err(SchemaError::Truncated);

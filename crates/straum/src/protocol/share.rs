@@ -67,13 +67,19 @@ impl ShareRequest {
     /// Decodes the body of a `ShareFetch` if `is_fetch`, and otherwise of a `ShareAcknowledge`.
     /// Returns `None` if it is malformed.
     pub fn decode(body: Bytes, version: i16, is_fetch: bool) -> Option<Self> {
-        let (mut reader, has_renewal) = (Reader(body), version >= FIRST_VERSION_WITH_RENEWAL);
-        let (group, member, epoch) = (reader.string()?, reader.string()?, reader.i32()?);
+        let mut reader = Reader(body);
+        let has_renewal = version >= FIRST_VERSION_WITH_RENEWAL;
+        let group = reader.string()?;
+        let member = reader.string()?;
+        let epoch = reader.i32()?;
         let mut request = Self { group, member, epoch, ..Self::default() };
         if is_fetch {
             let mut limit = || reader.i32().map(|limit| u64::try_from(limit).unwrap_or(0));
-            let (max_wait_ms, min_bytes, max_bytes) = (limit()?, limit()?, limit()?);
-            let (max_records, _batch_size) = (limit()?, limit()?);
+            let max_wait_ms = limit()?;
+            let min_bytes = limit()?;
+            let max_bytes = limit()?;
+            let max_records = limit()?;
+            let _batch_size = limit()?;
             let is_exact = has_renewal && reader.0.try_get_i8().ok()? == RECORD_LIMIT;
             request.limits =
                 Some(FetchLimits { max_wait_ms, min_bytes, max_bytes, max_records, is_exact });
@@ -160,7 +166,8 @@ impl Reader {
         for _ in 0..self.length()? {
             read(self)?;
             for _ in 0..self.varint()? {
-                let (_tag, length) = (self.varint()?, self.varint()?);
+                let _tag = self.varint()?;
+                let length = self.varint()?;
                 self.take(length)?;
             }
         }
@@ -204,7 +211,8 @@ impl ShareResponse {
         version: i16,
         is_fetch: bool,
     ) -> (BytesMut, Vec<Bytes>) {
-        let (mut head, mut rest) = (None, Vec::new());
+        let mut head = None;
+        let mut rest = Vec::new();
         out.put_i32(self.throttle_time_ms);
         put_error(self.error_code, &mut out);
         if is_fetch || version >= FIRST_VERSION_WITH_RENEWAL {

@@ -97,9 +97,11 @@ pub fn decode_response(body: Bytes, version: i16) -> Option<Vec<GroupOffsets>> {
 }
 
 fn read_topic(reader: &mut Reader, version: i16) -> Option<TopicOffsets> {
-    let (name, id) = (reader.string()?, reader.uuid()?);
+    let name = reader.string()?;
+    let id = reader.uuid()?;
     let partitions = read_structs(reader, |reader| {
-        let (index, start_offset) = (reader.i32()?, reader.0.try_get_i64().ok()?);
+        let index = reader.i32()?;
+        let start_offset = reader.0.try_get_i64().ok()?;
         reader.i32()?; // The leader epoch.
         let lag = if version >= FIRST_VERSION_WITH_LAG { reader.0.try_get_i64().ok()? } else { -1 };
         Some(PartitionOffsets { index, start_offset, lag, error_code: read_error_code(reader)? })

@@ -102,7 +102,8 @@ impl FileResolver for Files {
         }
         let mut file = FileDescriptorProto::from(File::from_source(name, source)?);
         let prefix_bytes = file.package().len();
-        (file.options, file.source_code_info) = (None, None);
+        file.options = None;
+        file.source_code_info = None;
         file.service.clear();
         simplify(prefix_bytes, &mut file.message_type, &mut file.enum_type, &mut file.extension)
             .map_err(protox::Error::new)?;

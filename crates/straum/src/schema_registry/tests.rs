@@ -106,7 +106,8 @@ fn avro_fields_keep_their_order_and_references_are_followed() {
             { "name": "lines", "type": { "type": "array", "items": "shop.Line" } },
         ]),
     );
-    let (to_line, to_money) = (reference("shop.Line", "line"), reference("shop.Money", "money"));
+    let to_line = reference("shop.Line", "line");
+    let to_money = reference("shop.Money", "money");
     let registry = FakeRegistry::with_schema(
         &json!({ "schema": order.to_string(), "references": [to_line, to_money] }),
         json!({

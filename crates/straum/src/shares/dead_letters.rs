@@ -121,13 +121,14 @@ pub(super) async fn run(
         }
     };
     while pending.changed().await.is_ok() {
-        let (names, mut writes) =
-            (Arc::clone(&pending.borrow_and_update()), FuturesUnordered::new());
+        let names = Arc::clone(&pending.borrow_and_update());
+        let mut writes = FuturesUnordered::new();
         let mut in_flight_bytes = 0;
         for name @ (group, _) in &*names {
             match build_write(broker, name.clone()).await {
                 Ok(Some(batch)) => {
-                    let (size_bytes, written) = (batch.size_bytes(), broker.propose(batch));
+                    let size_bytes = batch.size_bytes();
+                    let written = broker.propose(batch);
                     in_flight_bytes += size_bytes;
                     writes.push(async move { (group, size_bytes, written.await) });
                 }
@@ -222,7 +223,8 @@ impl Archival {
         broker: &Broker,
         name: SharePartitionName,
     ) -> Result<Option<Self>, UnusableDeadLetterTopic> {
-        let (image, (group, log)) = (broker.image(), &name);
+        let image = broker.image();
+        let (group, log) = &name;
         let found = broker.engine().share_partition(group, log).zip(image.partition_for_log(log));
         let Some((share, (topic, partition))) = found else { return Ok(None) };
         let settings = image.group_settings(group).share;
@@ -256,7 +258,9 @@ impl Archival {
             }))
         });
         let pending: VecDeque<_> = letters.flatten().take(MAX_LETTERS).collect();
-        let (topic, archived, records) = (Arc::clone(&topic.name), Vec::new(), Vec::new());
+        let topic = Arc::clone(&topic.name);
+        let archived = Vec::new();
+        let records = Vec::new();
         let archival = Self {
             name,
             topic,
@@ -274,10 +278,12 @@ impl Archival {
     /// Adds the letters for the pending records that a stored batch covers, and at least one.
     fn add_letters_from(&mut self, stored: Option<Payload<'_>>, decompressor: &Decompressor) {
         let Some(stored) = stored else { return self.add_letter(None) };
-        let (base, end) = (batch::base_offset(&stored), stored.offset + u64::from(stored.count));
+        let base = batch::base_offset(&stored);
+        let end = stored.offset + u64::from(stored.count);
         let header = batch::read_header(stored.bytes).unwrap_or(EMPTY_HEADER);
         let body = decompressor.decompress(&header, stored.bytes).unwrap_or_else(|error| {
-            let (topic, partition) = (&*self.topic, self.partition);
+            let topic = &*self.topic;
+            let partition = self.partition;
             tracing::warn!(topic, partition, %error, "cannot decompress records; their dead letters have only headers");
             self.read_bytes = MAX_READ_BYTES;
             Cow::default()
@@ -338,7 +344,8 @@ impl Archival {
     }
 
     fn into_write(mut self) -> io::Result<WriteBatch> {
-        let (count, mut buffer) = (self.count(), Vec::new());
+        let count = self.count();
+        let mut buffer = Vec::new();
         let header = self.target.as_ref().map_or(EMPTY_HEADER, |target| target.header);
         let header = batch::encode_header(&BatchHeader { count, ..header }, count - 1);
         let payload = &batch::rebuild_with_records(&header, 0, &self.records)?;

@@ -35,7 +35,8 @@ impl AdminBucket {
     /// Reads a byte range. One beyond the end of the object fails with `UnexpectedEof`, whichever
     /// error the provider has for it.
     async fn read_range(&self, location: ObjectLocation, range: Range<u64>) -> io::Result<Bytes> {
-        let (store, path) = (&self.0.objects, self.0.objects.object_key(location));
+        let store = &self.0.objects;
+        let path = self.0.objects.object_key(location);
         let result = match location {
             ObjectLocation::Segment { .. } => store.read_range(location, range.clone()).await,
             _ => store.inner.get_range(&path, range.clone()).await.map_err(io::Error::from),
@@ -61,8 +62,8 @@ impl BlockingObjectStore for AdminBucket {
     ) -> io::Result<()> {
         let mut order: Vec<_> = (0..parts.len()).collect();
         order.sort_by_key(|index| (parts[*index].0, parts[*index].1.start));
-        let (mut reads, mut read_of_part) =
-            (Vec::<(ObjectLocation, Range<u64>)>::new(), vec![0; parts.len()]);
+        let mut reads = Vec::<(ObjectLocation, Range<u64>)>::new();
+        let mut read_of_part = vec![0; parts.len()];
         for index in order {
             let (location, range) = &parts[index];
             match reads.last_mut() {

@@ -149,8 +149,8 @@ impl BlockCache {
             let block = self.blocks.get_or_insert_async(&(location, index), read).await?;
             let start = index * BLOCK_BYTES;
             let offset_in_block = |offset: u64| lossless_cast(offset.saturating_sub(start));
-            let (from, to) =
-                (offset_in_block(range.start), offset_in_block(range.end.min(start + BLOCK_BYTES)));
+            let from = offset_in_block(range.start);
+            let to = offset_in_block(range.end.min(start + BLOCK_BYTES));
             Ok(block.get(from..to).map(|part| match part.len() {
                 ..COPY_THRESHOLD_BYTES => Bytes::copy_from_slice(part),
                 _ => block.slice(from..to),

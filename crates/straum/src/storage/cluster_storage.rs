@@ -226,7 +226,8 @@ impl ClusterStorage {
         {
             return Err(LocationError::NoCluster.into());
         }
-        let (profile, journal) = (JournalProfile::Bucket, Arc::new(ring));
+        let profile = JournalProfile::Bucket;
+        let journal = Arc::new(ring);
         Ok(Self { profile, journal, objects, database: None })
     }
 

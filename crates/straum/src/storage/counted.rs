@@ -122,7 +122,8 @@ impl<T: ObjectStore> ObjectStore for CountedStore<T> {
 #[async_trait]
 impl MultipartUpload for CountedStore<Box<dyn MultipartUpload>> {
     fn put_part(&mut self, part: PutPayload) -> UploadPart {
-        let (metrics, bytes) = (self.metrics.clone(), part.content_length());
+        let metrics = self.metrics.clone();
+        let bytes = part.content_length();
         let upload = self.inner.put_part(part);
         async move { count(&metrics, Put, bytes, time(&metrics, Put, upload).await) }.boxed()
     }

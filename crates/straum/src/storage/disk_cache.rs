@@ -93,7 +93,8 @@ impl DiskCache {
     fn write_blocking(&self, block: BlockId, bytes: &[u8]) {
         let free = self.free.lock().unwrap_or_else(PoisonError::into_inner).pop();
         let Some(index) = free else { return };
-        let (length, free) = (bytes.len(), Arc::clone(&self.free));
+        let length = bytes.len();
+        let free = Arc::clone(&self.free);
         let slot = CacheSlot { index, length, checksum: crc32c::crc32c(bytes), free };
         match self.file.write_all_at(bytes, index * BLOCK_BYTES) {
             Ok(()) => self.blocks.insert(block, Arc::new(slot)),

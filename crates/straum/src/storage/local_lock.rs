@@ -28,7 +28,9 @@ impl ConditionalPutLock {
         version: UpdateVersion,
         runtime: &Handle,
     ) -> object_store::Result<PutResult> {
-        let (file, store, path) = (self.0.clone(), Arc::clone(store), path.clone());
+        let file = self.0.clone();
+        let store = Arc::clone(store);
+        let path = path.clone();
         let to_store_error = |source| Error::Generic { store: "local directory", source };
         let handle = runtime.clone();
         let replace = move || {

@@ -164,7 +164,8 @@ impl RetryingClient {
 
     /// Waits until a put may start, and splits its payload into frames without copying it.
     async fn start_upload(&self, body: &mut HttpRequestBody) -> Result<UploadGuard<'_>, HttpError> {
-        let (mut guard, mut frames) = (UploadGuard(self, Vec::new()), Vec::new());
+        let mut guard = UploadGuard(self, Vec::new());
+        let mut frames = Vec::new();
         // Other bodies are contiguous, and have no `Content-Length` header yet.
         if body.as_bytes().is_some() {
             return Ok(guard);
@@ -185,13 +186,15 @@ impl RetryingClient {
     }
 
     async fn send_with_retries(&self, request: &Request) -> Result<HttpResponse, AttemptError> {
-        let (mut deadline, mut backoff) = (None, MIN_BACKOFF);
+        let mut deadline = None;
+        let mut backoff = MIN_BACKOFF;
         loop {
             let error = match self.send_with_hedges(request).await {
                 Err(error) if error.is_transient() => error,
                 result => return result,
             };
-            let (kind, url) = (request.kind, request.url());
+            let kind = request.kind;
+            let url = request.url();
             if error.is_throttling() {
                 warn!(?kind, url, %error, "object storage is throttling requests; backing off");
             } else if deadline.is_some() {
@@ -225,7 +228,8 @@ impl RetryingClient {
             (is_hedge, self.attempt(request, max_upload_time, permit).await)
         };
         let mut attempts = FuturesUnordered::from_iter([attempt(None)]);
-        let (mut sent_at, mut may_hedge) = (started_at, !request.is_assembly());
+        let mut sent_at = started_at;
+        let mut may_hedge = !request.is_assembly();
         loop {
             match timeout(HEDGE_CHECK_INTERVAL, attempts.next()).await {
                 Ok(Some((is_hedge, Err(_)))) if !attempts.is_empty() => may_hedge &= is_hedge,
@@ -233,7 +237,8 @@ impl RetryingClient {
                 _ if may_hedge && attempts.len() <= MAX_HEDGES => {
                     let Some(permit) = self.admit_hedge(request, sent_at) else { continue };
                     if sent_at > started_at {
-                        let (kind, url) = (request.kind, request.url());
+                        let kind = request.kind;
+                        let url = request.url();
                         warn!(?kind, url, "waiting for object storage, which is slow to respond");
                     }
                     self.metrics.record_store_hedge(request.kind);
@@ -320,7 +325,8 @@ impl RetryingClient {
 impl HttpService for RetryingClient {
     async fn call(&self, mut http: HttpRequest) -> Result<HttpResponse, HttpError> {
         let _upload = self.start_upload(http.body_mut()).await?;
-        let (kind, bytes) = (request_kind(&http), http.body().content_length().into());
+        let kind = request_kind(&http);
+        let bytes = http.body().content_length().into();
         let request = Request { http, kind, bytes };
         let error = match self.send_with_retries(&request).await {
             Ok(response) => return Ok(response),

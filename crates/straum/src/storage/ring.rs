@@ -428,7 +428,8 @@ mod tests {
 
     #[tokio::test]
     async fn empty_object_of_an_unknown_lap_counts_as_an_entry_only_right_after_a_missing_one() {
-        let (ring, gap) = (empty_ring(), RING_ENTRIES + 5);
+        let ring = empty_ring();
+        let gap = RING_ENTRIES + 5;
         ring.store.inner.put(&ring.slot_key(7), PutPayload::new()).await.unwrap();
         assert_eq!(ring.find_entry_after(gap).await.unwrap(), Some(gap + 2));
         assert_eq!(ring.find_entry_after(RING_ENTRIES - 1).await.unwrap(), Some(gap + 2));

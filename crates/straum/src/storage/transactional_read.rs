@@ -52,7 +52,8 @@ impl TransactionalReadPlan {
     /// # Errors
     /// Fails if storage cannot be read. A retry may succeed.
     pub fn fetch(self, memory: &Reservation) -> TransactionalRead<Payloads> {
-        let (records_bytes, records) = (self.records.size_bytes(), self.records.fetch()?);
+        let records_bytes = self.records.size_bytes();
+        let records = self.records.fetch()?;
         let aborted = list_aborted(self.aborted, records.next_offset(), records_bytes, memory)?;
         Ok(aborted.map(|aborted| (records, aborted)))
     }
@@ -63,7 +64,8 @@ impl TransactionalReadPlan {
     /// # Errors
     /// Fails if storage cannot be read. A retry may succeed.
     pub fn locate(self, memory: &Reservation) -> TransactionalRead<LocatedPayloads> {
-        let (records_bytes, records) = (self.records.size_bytes(), self.records.locate()?);
+        let records_bytes = self.records.size_bytes();
+        let records = self.records.locate()?;
         let aborted = list_aborted(self.aborted, records.next_offset(), records_bytes, memory)?;
         Ok(aborted.map(|aborted| (records, aborted)))
     }
@@ -79,7 +81,9 @@ fn list_aborted(
 ) -> Result<Option<Vec<AbortedTransaction>>, ReadError> {
     let Some(search) = search else { return Ok(Some(Vec::new())) };
     let negligible_bytes = NEGLIGIBLE_BYTES + lossless_cast::<_, usize>(records_bytes / 4);
-    let (mut found, mut reserved_bytes, mut has_memory) = (Vec::new(), 0, true);
+    let mut found = Vec::new();
+    let mut reserved_bytes = 0;
+    let mut has_memory = true;
     search.visit(end.unwrap_or(0), |transaction| {
         found.push(transaction);
         let bytes = found.len() * ABORTED_BYTES;

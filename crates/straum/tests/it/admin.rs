@@ -99,7 +99,8 @@ async fn reassignment_errors(
 #[test]
 fn replication_factor_reads_back_after_every_kind_of_change() {
     run_in_every_mode(|brokers| async move {
-        let (mut client, mut reader) = (brokers.client(0), brokers.client(1));
+        let mut client = brokers.client(0);
+        let mut reader = brokers.client(1);
         let created = client.call(&create_with_factor("t", 3), 7).await.topics.remove(0);
         assert_eq!((created.error_code, created.replication_factor), (0, 3));
         client.call(&set_config((TOPIC, "t"), "retention.ms", "5000"), 1).await;
@@ -124,7 +125,8 @@ fn replication_factor_reads_back_after_every_kind_of_change() {
 #[test]
 fn manual_assignments_read_back() {
     run_in_every_mode(|brokers| async move {
-        let (mut client, mut reader) = (brokers.client(0), brokers.client(1));
+        let mut client = brokers.client(0);
+        let mut reader = brokers.client(1);
         let ids = live_brokers(&mut client).await;
         let reversed: Vec<_> = ids.iter().copied().rev().collect();
         client.call(&create_assigned(&[(1, &reversed), (0, &ids)]), 7).await;
@@ -319,9 +321,11 @@ fn administrator_aborts_a_whole_transaction() {
     const IS_TRANSACTIONAL: i16 = 0x10;
     run_in_every_mode(|brokers| async move {
         brokers.create_topic(0, "t", 2).await;
-        let (mut client, mut admin) = (brokers.client(0), brokers.client(1));
+        let mut client = brokers.client(0);
+        let mut admin = brokers.client(1);
         let producer = client.call(&init_producer("a"), 4).await;
-        let (id, epoch) = (producer.producer_id, producer.producer_epoch);
+        let id = producer.producer_id;
+        let epoch = producer.producer_epoch;
         let (times, body) = encode_records(&[(1, None, "v")]);
         let batch = batch_from_body((id.0, epoch, 0), 1, times, IS_TRANSACTIONAL, &body);
         let request = produce_request("t", vec![(0, batch.clone()), (1, batch)]);

@@ -301,10 +301,12 @@ fn bad_input_gets_one_line_and_an_exit_code() {
 
 #[test]
 fn user_who_may_only_read_connects_by_flags_environment_or_properties() {
-    let (dir, authority) = (TempDir::new().unwrap(), CertificateAuthority::new());
+    let dir = TempDir::new().unwrap();
+    let authority = CertificateAuthority::new();
     authority.create_server_acceptor(dir.path(), false);
     let path = |name| dir.path().join(name).display().to_string();
-    let (ca, port) = (path("ca"), free_port());
+    let ca = path("ca");
+    let port = free_port();
     let cluster = Cluster::start(
         1,
         &[
@@ -509,7 +511,8 @@ fn member_that_is_removed_while_stdout_is_blocked_repeats_nothing() {
 
 #[test]
 fn hanging_bootstrap_server_is_passed_over() {
-    let (cluster, silent) = (Cluster::start(1, &[]), TcpListener::bind("127.0.0.1:0").unwrap());
+    let cluster = Cluster::start(1, &[]);
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let servers = format!("{},{}", silent.local_addr().unwrap(), cluster.address());
     cluster.run(&format!("straum topic create t -b {servers} --timeout 1h"));
 }
@@ -544,7 +547,8 @@ impl Connector for LossyConnector {
         endpoint: &'a Endpoint,
         timeout: Duration,
     ) -> BoxFuture<'a, straum::client::error::Result<Connection>> {
-        let (address, produced) = (endpoint.address.clone(), Arc::clone(&self.0));
+        let address = endpoint.address.clone();
+        let produced = Arc::clone(&self.0);
         let (stream, mut client) = tokio::io::duplex(4096);
         tokio::spawn(async move {
             let mut broker = TcpStream::connect(address).await.unwrap();
@@ -564,7 +568,8 @@ impl Connector for LossyConnector {
 
 #[tokio::test]
 async fn lost_produce_response_does_not_duplicate_records() {
-    let (cluster, requests) = (Cluster::start(1, &[]), Arc::default());
+    let cluster = Cluster::start(1, &[]);
+    let requests = Arc::default();
     cluster.run("straum topic create t");
     let connector = LossyConnector(Arc::clone(&requests));
     let client = straum::client::Client::new(connector, &[cluster.address()], TIMEOUT);

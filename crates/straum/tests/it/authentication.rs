@@ -358,7 +358,8 @@ async fn altering_users_requires_super_user_or_anonymous_if_none_is_configured()
 #[tokio::test]
 async fn replaced_password_does_not_complete_an_earlier_exchange() {
     let server = server_with_alice().await;
-    let (mut admin, mut client) = (Client::new(&server), Client::unauthenticated(&server));
+    let mut admin = Client::new(&server);
+    let mut client = Client::unauthenticated(&server);
     client.call(&handshake_request(ALICE.mechanism.name()), 1).await;
     let first = client.call(&sasl_authenticate_request(ALICE.client_first_message()), 1).await;
     let change = alter_credentials_request(&[], &[("alice", 1, 4_096)]);
@@ -370,7 +371,8 @@ async fn replaced_password_does_not_complete_an_earlier_exchange() {
 #[tokio::test]
 async fn deleting_user_disconnects_but_changing_password_does_not() {
     let server = server_with_alice().await;
-    let (mut admin, mut client) = (Client::new(&server), Client::unauthenticated(&server));
+    let mut admin = Client::new(&server);
+    let mut client = Client::unauthenticated(&server);
     ALICE.authenticate(&mut client).await;
     let changes = [
         alter_credentials_request(&[], &[("alice", 1, 4_096)]),
@@ -450,7 +452,8 @@ async fn idle_and_slow_clients_do_not_starve_authentication() {
 #[tokio::test]
 async fn queued_requests_of_deleted_user_are_dropped() {
     let server = server_with_alice().await;
-    let (mut admin, mut client) = (Client::new(&server), Client::unauthenticated(&server));
+    let mut admin = Client::new(&server);
+    let mut client = Client::unauthenticated(&server);
     ALICE.authenticate(&mut client).await;
     let long_poll = FetchRequest::default().with_max_wait_ms(60_000).with_min_bytes(1);
     client.send(&encode_frame(&long_poll.with_max_bytes(9), 11, 1)).await;
@@ -482,7 +485,8 @@ async fn deleted_user_cannot_recreate_itself_with_a_waiting_request() {
     change.upsertions[0].salt = vec![7; 20_000].into();
     let mut requests = JoinSet::new();
     for _ in 0..20 {
-        let (mut client, change) = (Client::of_console_user(&server, "alice"), change.clone());
+        let mut client = Client::of_console_user(&server, "alice");
+        let change = change.clone();
         requests.spawn(async move { client.try_call(&change, 0).await });
     }
     let first = requests.join_next().await.unwrap().unwrap().unwrap();
@@ -502,7 +506,8 @@ async fn deleted_user_cannot_recreate_itself_with_a_waiting_request() {
 #[tokio::test]
 async fn recreating_a_user_closes_its_connections_but_changing_its_password_does_not() {
     let server = server_with_alice().await;
-    let (mut admin, mut client) = (Client::new(&server), Client::unauthenticated(&server));
+    let mut admin = Client::new(&server);
+    let mut client = Client::unauthenticated(&server);
     ALICE.authenticate(&mut client).await;
     let change = alter_credentials_request(&[], &[("alice", 1, 4_096), ("bob", 1, 4_096)]);
     assert_eq!(alter_error_codes(&mut admin, &change).await, [0, 0]);
@@ -522,7 +527,8 @@ async fn recreating_a_user_closes_its_connections_but_changing_its_password_does
 #[tokio::test]
 async fn deleted_user_is_disconnected_despite_continuous_pipelining() {
     let server = server_with_alice().await;
-    let (mut admin, mut client) = (Client::new(&server), Client::unauthenticated(&server));
+    let mut admin = Client::new(&server);
+    let mut client = Client::unauthenticated(&server);
     ALICE.authenticate(&mut client).await;
     let request = encode_frame(&ApiVersionsRequest::default(), 0, 1);
     client.send(&request.repeat(50)).await;

@@ -126,8 +126,8 @@ async fn acl_host_may_be_a_subnet_and_is_read_back_unchanged() {
     let server = server_with_acls();
     let mut admin = Client::authenticated_as(&server, ADMIN);
     let mut alice = Client::authenticated_as(&server, ALICE);
-    let (invalid, denied) =
-        (ResponseError::InvalidRequest.code(), ResponseError::TopicAuthorizationFailed.code());
+    let invalid = ResponseError::InvalidRequest.code();
+    let denied = ResponseError::TopicAuthorizationFailed.code();
     for (host, creation_error, produce_error) in [
         ("127.0.0.9/8", 0, 0),
         ("127.0.0.0/32", 0, denied),
@@ -194,7 +194,8 @@ fn error_codes(response: &str) -> Vec<i16> {
 
 #[tokio::test]
 async fn unauthorized_user_can_neither_modify_nor_discover_resources() {
-    let (full, empty) = (server_with_acls(), server_with_acls());
+    let full = server_with_acls();
+    let empty = server_with_acls();
     let mut admin = Client::authenticated_as(&full, ADMIN);
     admin.create_topic("t", 2, &[]).await;
     assert_eq!(
@@ -248,8 +249,8 @@ async fn unauthorized_user_can_neither_modify_nor_discover_resources() {
 async fn acls_grant_access_and_deny_overrides_allow() {
     use Operation::{Describe, Read, Write};
     let server = server_with_acls();
-    let (mut admin, mut alice) =
-        (Client::authenticated_as(&server, ADMIN), Client::authenticated_as(&server, ALICE));
+    let mut admin = Client::authenticated_as(&server, ADMIN);
+    let mut alice = Client::authenticated_as(&server, ALICE);
     for topic in ["orders", "orders-secret", "other"] {
         admin.create_topic(topic, 1, &[]).await;
     }
@@ -298,8 +299,8 @@ async fn acls_grant_access_and_deny_overrides_allow() {
 #[tokio::test]
 async fn listings_are_filtered_and_topic_ids_do_not_leak_names() {
     let server = server_with_acls();
-    let (mut admin, mut alice) =
-        (Client::authenticated_as(&server, ADMIN), Client::authenticated_as(&server, ALICE));
+    let mut admin = Client::authenticated_as(&server, ADMIN);
+    let mut alice = Client::authenticated_as(&server, ALICE);
     admin.create_topic("t", 1, &[]).await;
     admin.call(&offset_commit_request("billing", 1), 8).await;
     admin.call(&offset_commit_request("hidden", 1), 8).await;
@@ -347,8 +348,8 @@ async fn heartbeat_with_regex(client: &mut Client, epoch: i32) -> (i32, usize) {
 #[tokio::test]
 async fn regex_subscription_matches_only_authorized_topics() {
     let server = server_with_acls();
-    let (mut admin, mut alice) =
-        (Client::authenticated_as(&server, ADMIN), Client::authenticated_as(&server, ALICE));
+    let mut admin = Client::authenticated_as(&server, ADMIN);
+    let mut alice = Client::authenticated_as(&server, ALICE);
     for topic in ["a", "b", "c"] {
         admin.create_topic(topic, 1, &[]).await;
     }
@@ -389,8 +390,8 @@ async fn before_enforcement_only_super_users_manage_acls_and_all_else_is_allowed
 #[tokio::test]
 async fn long_delete_records_spares_what_is_produced_after_a_revocation() {
     let server = server_with_acls();
-    let (mut admin, mut eve) =
-        (Client::authenticated_as(&server, ADMIN), Client::authenticated_as(&server, EVE));
+    let mut admin = Client::authenticated_as(&server, ADMIN);
+    let mut eve = Client::authenticated_as(&server, EVE);
     let record = batch(NON_IDEMPOTENT, &[(1, None, "v")]);
     admin.produce("t", record.clone()).await;
     allow(&mut admin, EVE, Operation::Delete, topic_resource("t")).await;
@@ -410,7 +411,8 @@ async fn long_delete_records_spares_what_is_produced_after_a_revocation() {
 
 /// Blocks the broker's thread until the result is dropped, and then proposes `batch`.
 async fn block_broker_thread(server: &ServerState, batch: WriteBatch) -> mpsc::Sender<()> {
-    let ((release, released), (start, started)) = (mpsc::channel(), oneshot::channel());
+    let (release, released) = mpsc::channel();
+    let (start, started) = oneshot::channel();
     drop(server.broker.propose_with(move |_| (batch, (start.send(()), released.recv()))));
     started.await.unwrap();
     release
@@ -428,7 +430,8 @@ async fn request_that_waits_for_the_broker_thread_keeps_no_image_alive() {
     let server = server_with_acls();
     let client = || Client::authenticated_as(&server, ADMIN);
     client().produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
-    let (id, group) = (|| TransactionalId(str_bytes("x")), || group_id("g"));
+    let id = || TransactionalId(str_bytes("x"));
+    let group = || group_id("g");
     let init = InitProducerIdRequest::default().with_transactional_id(Some(id()));
     let add = AddOffsetsToTxnRequest::default().with_transactional_id(id());
     let frames = [
@@ -439,8 +442,8 @@ async fn request_that_waits_for_the_broker_thread_keeps_no_image_alive() {
         encode_frame(&HeartbeatRequest::default().with_group_id(group()), 4, 1),
     ];
     for (index, frame) in frames.iter().enumerate() {
-        let (mut client, blocker) =
-            (client(), block_broker_thread(&server, WriteBatch::default()).await);
+        let mut client = client();
+        let blocker = block_broker_thread(&server, WriteBatch::default()).await;
         let holders = || Arc::strong_count(&server.broker.image());
         let before = holders();
 
@@ -456,8 +459,8 @@ async fn request_that_waits_for_the_broker_thread_keeps_no_image_alive() {
 #[tokio::test]
 async fn fetch_that_has_waited_for_the_broker_thread_is_authorized_again() {
     let server = server_with_acls();
-    let (mut admin, mut eve) =
-        (Client::authenticated_as(&server, ADMIN), Client::authenticated_as(&server, EVE));
+    let mut admin = Client::authenticated_as(&server, ADMIN);
+    let mut eve = Client::authenticated_as(&server, EVE);
     admin.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
     allow(&mut admin, EVE, Operation::Read, topic_resource("t")).await;
     let blocker = block_broker_thread(&server, deletion_of_first_acl(&server).await).await;
@@ -473,8 +476,8 @@ async fn fetch_that_has_waited_for_the_broker_thread_is_authorized_again() {
 #[tokio::test]
 async fn log_dirs_are_not_described_in_part_when_the_permission_ends() {
     let server = server_with_acls();
-    let (mut admin, mut eve) =
-        (Client::authenticated_as(&server, ADMIN), Client::authenticated_as(&server, EVE));
+    let mut admin = Client::authenticated_as(&server, ADMIN);
+    let mut eve = Client::authenticated_as(&server, EVE);
     admin.create_topic("t", 1, &[]).await;
     let cluster = (ResourceType::Cluster, PatternType::Literal, "kafka-cluster");
     allow(&mut admin, EVE, Operation::Describe, cluster).await;

@@ -137,7 +137,8 @@ async fn fetch_returns_whole_first_batch_regardless_of_max_bytes() {
 #[tokio::test]
 async fn fetch_waits_for_min_bytes_until_max_wait() {
     let server = in_memory_server();
-    let (mut producer, mut consumer) = (Client::new(&server), Client::new(&server));
+    let mut producer = Client::new(&server);
+    let mut consumer = Client::new(&server);
     producer.create_topic("t", 1, &[]).await;
     let small_batch = batch(NON_IDEMPOTENT, &[(1, None, "v")]);
     let size = i32::try_from(small_batch.len()).unwrap();
@@ -163,7 +164,8 @@ async fn fetch_waits_for_min_bytes_until_max_wait() {
 #[tokio::test]
 async fn delayed_fetch_fails_when_topic_is_deleted() {
     let server = in_memory_server();
-    let (mut admin, mut consumer) = (Client::new(&server), Client::new(&server));
+    let mut admin = Client::new(&server);
+    let mut consumer = Client::new(&server);
     admin.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
     let long_poll = fetch_request("t", &[0], 1).with_max_wait_ms(3_600_000).with_min_bytes(1);
     let pending_fetch = tokio::spawn(async move { consumer.call(&long_poll, 11).await });
@@ -355,8 +357,8 @@ async fn retention_deletes_up_to_corrupt_range_and_then_passes_it() {
         if offsets.start == 0 {
             (40..50).for_each(|n| broker.corrupt_byte_after(format!("record {n:03}").as_bytes()));
         }
-        let (handle, log) =
-            (&broker.server().broker, crate::common::partition_log_name(broker.server(), "t"));
+        let handle = &broker.server().broker;
+        let log = crate::common::partition_log_name(broker.server(), "t");
         for _ in 0..2 {
             retention.enforce(handle).await.unwrap(); // The first check deletes nothing new.
         }

@@ -82,11 +82,13 @@ impl ClusteredBroker {
     ) -> Self {
         let store = Arc::new(store);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (host, port) = ("127.0.0.1".to_owned(), listener.local_addr().unwrap().port());
+        let host = "127.0.0.1".to_owned();
+        let port = listener.local_addr().unwrap().port();
         let metrics = Metrics::default();
         let protocol =
             if tls.is_some() { SecurityProtocol::Ssl } else { SecurityProtocol::Plaintext };
-        let (faulty, runtime) = (Arc::clone(&store) as _, Handle::current());
+        let faulty = Arc::clone(&store) as _;
+        let runtime = Handle::current();
         let backend = Store::new(faulty, Path::default(), None, runtime.clone());
         let open = || SharedJournal::open(ClusterStorage::in_bucket(backend), 5, runtime);
         let journal = block_in_place(open).unwrap();

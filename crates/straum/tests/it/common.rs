@@ -216,7 +216,8 @@ impl Client {
 
     /// Connects an authenticated client from another host than all others.
     pub(crate) fn on_other_host(server: &Arc<ServerState>, principal: &'static str) -> Self {
-        let (principal, host) = (str_bytes(principal), str_bytes("/127.0.0.9"));
+        let principal = str_bytes(principal);
+        let host = str_bytes("/127.0.0.9");
         Self::with_session(server, |client| {
             Session::new(clients::Client { principal, host, ..client })
         })
@@ -230,8 +231,8 @@ impl Client {
 
     /// Connects a client as the console does for a user who has signed in.
     pub(crate) fn of_console_user(server: &Arc<ServerState>, user: &str) -> Self {
-        let (principal, console_user_id) =
-            (str_bytes(&format!("User:{user}")), server.broker.image().users().user_id(user));
+        let principal = str_bytes(&format!("User:{user}"));
+        let console_user_id = server.broker.image().users().user_id(user);
         Self::with_session(server, |client| Session {
             console_user_id,
             ..Session::new(clients::Client { principal, ..client })

@@ -58,7 +58,8 @@ pub(crate) async fn produce_keyed(
 /// Reads partition 0 from `offset` to the end. Like a consumer, it resumes after the last offset of
 /// each batch.
 pub(crate) async fn read_from(client: &mut Client, topic: &str, offset: u64) -> DecodedRecords {
-    let (mut consumed, mut next) = (DecodedRecords::new(), offset);
+    let mut consumed = DecodedRecords::new();
+    let mut next = offset;
     loop {
         let (error, end, records) = client.fetch(topic, next.cast_signed()).await;
         assert_eq!(error, 0);
@@ -197,7 +198,8 @@ async fn fetch_from_compacted_offset_returns_next_record() {
     broker.client.create_topic("t", 1, &COMPACTED).await;
     let long = "x".repeat(9_000);
     for n in 0..20_u64 {
-        let (repeated_key, unique_key) = (format!("{}", n % 3), format!("whole {n}"));
+        let repeated_key = format!("{}", n % 3);
+        let unique_key = format!("whole {n}");
         let value = if n % 7 == 0 { &long } else { "short" };
         produce_keyed(
             &mut broker.client,
@@ -230,7 +232,8 @@ async fn tombstone_expires_after_one_day_without_resurrecting_older_values() {
         &[("k", Some("old")), ("k", Some("newer")), ("k", None)],
     )
     .await;
-    let (mut absent_hours, mut elapsed_ms) = (0, 0);
+    let mut absent_hours = 0;
+    let mut elapsed_ms = 0;
     for hour in 0..30 {
         let client = &mut broker.client;
         let next = produce_keyed(client, "t", &[("hour", Some("starts"))]).await.cast_unsigned();
@@ -346,7 +349,8 @@ async fn compaction_runs_alongside_retention_and_prefix_counts_toward_retention_
     let limits = [("retention.bytes", "100000"), ("retention.ms", "-1")];
     let configs = [("cleanup.policy", "compact,delete"), max_lag, limits[0], limits[1]];
     broker.client.create_topic("t", 1, &configs).await;
-    let (value, mut retention) = ("x".repeat(9_000), RetentionEnforcer::default());
+    let value = "x".repeat(9_000);
+    let mut retention = RetentionEnforcer::default();
     for n in 0..30 {
         produce_keyed(&mut broker.client, "t", &[(&format!("{n}"), Some(&value))]).await;
         retention.enforce(&broker.server().broker).await.unwrap();
@@ -364,7 +368,8 @@ async fn retention_bytes_is_still_enforced_after_the_compacted_prefix_has_shrunk
     let mut broker = OnDiskBroker::with_segment_bytes(256 * 1024);
     let configs = [("cleanup.policy", "compact,delete"), COMPACTED[1], ("retention.ms", "-1")];
     broker.client.create_topic("t", 1, &configs).await;
-    let (value, mut retention) = ("x".repeat(9_000), RetentionEnforcer::default());
+    let value = "x".repeat(9_000);
+    let mut retention = RetentionEnforcer::default();
     for n in 0..40 {
         produce_keyed(&mut broker.client, "t", &[(&format!("{n}"), Some(&value))]).await;
         if n == 30 {
@@ -403,7 +408,8 @@ async fn rewritten_batches_keep_codec_and_may_exceed_max_message_bytes() {
         let small = [COMPACTED[0], COMPACTED[1], ("max.message.bytes", "300")];
         broker.client.create_topic(&topic, 1, &small).await;
         for n in 0..40 {
-            let (key, value) = (format!("{}", n % 30), format!("{}", n * 7_919).repeat(9));
+            let key = format!("{}", n % 30);
+            let value = format!("{}", n * 7_919).repeat(9);
             let records = [(n, Some("k"), Some("v")), (n, Some(&*key), Some(&*value))];
             let produced = broker.client.produce(&topic, compressed_batch(codec, &records)).await;
             assert_eq!(produced.error_code, 0, "{produced:?}");

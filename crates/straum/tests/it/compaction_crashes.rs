@@ -84,7 +84,8 @@ impl SimulatedLog {
     /// Returns the last offset of each key and the number of records, after checking every record's
     /// value.
     fn last_offset_per_key(&mut self) -> (BTreeMap<String, usize>, usize) {
-        let (mut fetched, mut next) = (Vec::new(), 0);
+        let mut fetched = Vec::new();
+        let mut next = 0;
         while let Some(read) =
             self.engine.read("l", next, u64::MAX, &mut ReadBudget::new(u64::MAX, 0))
         {
@@ -95,7 +96,8 @@ impl SimulatedLog {
             }
             next = payloads.next_offset().unwrap();
         }
-        let (mut last, records) = (BTreeMap::new(), decode_fetched(&fetched));
+        let mut last = BTreeMap::new();
+        let records = decode_fetched(&fetched);
         for (offset, (_, key, value)) in &records {
             assert_eq!(value.as_deref(), Some(&*offset.to_string()));
             last.insert(key.clone().unwrap(), usize::try_from(*offset).unwrap());

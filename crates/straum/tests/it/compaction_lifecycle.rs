@@ -279,8 +279,8 @@ async fn compaction_and_fetch_handle_gap_of_billions_of_offsets() {
     let mut broker = OnDiskBroker::new();
     broker.client.create_topic("t", 1, &COMPACTED).await;
     produce_keyed(&mut broker.client, "t", &[("a", Some("1")), ("b", Some("1"))]).await;
-    let (log, record) =
-        (partition_log_name(broker.server(), "t"), batch(NON_IDEMPOTENT, &[(1, Some("a"), "2")]));
+    let log = partition_log_name(broker.server(), "t");
+    let record = batch(NON_IDEMPOTENT, &[(1, Some("a"), "2")]);
     for _ in 0..3 {
         append(broker.server(), Append { count: u32::MAX, ..Append::new(&log, &record) }).await;
     }
@@ -298,8 +298,8 @@ async fn compaction_and_fetch_handle_gap_of_billions_of_offsets() {
 async fn empty_batch_for_a_long_gap_ends_before_the_next_record() {
     let mut broker = OnDiskBroker::new();
     broker.client.create_topic("t", 1, &COMPACTED).await;
-    let (log, record) =
-        (partition_log_name(broker.server(), "t"), batch(NON_IDEMPOTENT, &[(1, Some("a"), "1")]));
+    let log = partition_log_name(broker.server(), "t");
+    let record = batch(NON_IDEMPOTENT, &[(1, Some("a"), "1")]);
     append(broker.server(), Append { count: (1 << 31) - 1, ..Append::new(&log, &record) }).await;
     produce_keyed(&mut broker.client, "t", &[("a", Some("2")), ("b", Some("2"))]).await;
 

@@ -107,7 +107,8 @@ impl MemoryLog {
             }
             next = stored.next_offset().unwrap();
         }
-        let (mut records, start) = (decode_fetched(&fetched), self.start_offset());
+        let mut records = decode_fetched(&fetched);
+        let start = self.start_offset();
         records.retain(|(offset, _)| *offset >= start);
         records
     }
@@ -183,8 +184,10 @@ fn expected_retained_offsets(
 
 fn check_steps(steps: Vec<Step>) {
     let mut log = MemoryLog::new(3_000);
-    let (mut appended, mut checkpoint, mut prefix_end, mut now_ms) =
-        (DecodedRecords::new(), CleanerCheckpoint::default(), 0, 5_000);
+    let mut appended = DecodedRecords::new();
+    let mut checkpoint = CleanerCheckpoint::default();
+    let mut prefix_end = 0;
+    let mut now_ms = 5_000;
     for step in steps {
         match step {
             Step::Append { codec, records } => {
@@ -217,7 +220,8 @@ fn check_steps(steps: Vec<Step>) {
                 let Some(rewritten_end) = outcome.end.filter(|end| *end > start) else { continue };
                 assert!(log.install_prefix(rewritten_end));
                 assert!(rewritten_end >= prefix_end && rewritten_end <= end);
-                let (after, old_end) = (log.records(), prefix_end);
+                let after = log.records();
+                let old_end = prefix_end;
                 prefix_end = rewritten_end;
                 checkpoint = checkpoint.advance(end, now_ms, RETENTION_MS);
                 let is_in_prefix = |(offset, _): &&_| *offset >= start && *offset < rewritten_end;
@@ -262,7 +266,8 @@ fn check_records(log: &MemoryLog, appended: &DecodedRecords) {
 fn compact_similar_records(batches: u64, step_ms: i64) -> (usize, Vec<usize>) {
     let mut rng = fastrand::Rng::with_seed(0);
     let value: String = (0..100_000).map(|_| rng.alphanumeric()).collect();
-    let (mut log, mut log_bytes) = (MemoryLog::new(u64::MAX), 0);
+    let mut log = MemoryLog::new(u64::MAX);
+    let mut log_bytes = 0;
     for number in 0..batches {
         let keys = [1, 1, 2, 3, 4, 5, 6, 7, 8].map(|key| format!("{number}-{key}"));
         let records = (0..).zip(&keys).map(|(i, key)| (i * step_ms, Some(&**key), Some(&*value)));

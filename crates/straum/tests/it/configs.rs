@@ -243,7 +243,8 @@ async fn out_of_range_timestamp_is_rejected_and_error_names_both_times() {
     let mut client = Client::new(&in_memory_server());
     let now = i64::try_from(system::now().time_ms).unwrap();
     let hour = 3_600_000;
-    let (after, before) = ("message.timestamp.after.max.ms", "message.timestamp.before.max.ms");
+    let after = "message.timestamp.after.max.ms";
+    let before = "message.timestamp.before.max.ms";
     client.create_topic("default", 1, &[]).await;
     client.create_topic("day", 1, &[(after, "86400000"), (before, "3600000")]).await;
     let batch_at = |time| {
@@ -282,7 +283,8 @@ async fn out_of_range_timestamp_is_rejected_and_error_names_both_times() {
 async fn max_decompressed_message_bytes_limits_each_record_of_a_compressed_batch() {
     let mut client = Client::new(&in_memory_server());
     client.create_topic("t", 1, &[("max.decompressed.message.bytes", "100")]).await;
-    let (small, large) = ("x".repeat(80), "x".repeat(101));
+    let small = "x".repeat(80);
+    let large = "x".repeat(101);
     let gzip = |value| {
         crate::common::compressed_batch(1, &[(1, None, Some(&*small)), (1, None, Some(value))])
     };

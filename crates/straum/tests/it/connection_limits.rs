@@ -40,7 +40,8 @@ async fn fill(address: SocketAddr, host: u8) -> Vec<Client> {
 
 /// Starts a broker that accepts 100 connections.
 async fn listen() -> (Arc<ServerState>, SocketAddr) {
-    let (server, socket) = (in_memory_server(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let server = in_memory_server();
+    let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = socket.local_addr().unwrap();
     tokio::spawn(accept_connections(Arc::clone(&server), socket, ListenerConfig::default()));
     (server, address)
@@ -94,8 +95,10 @@ async fn muted_connection_counts_toward_its_limit_after_it_is_closed() {
 /// The listener starts last and accepts all connections in one go, so none has timed out by then.
 #[tokio::test]
 async fn one_host_cannot_take_all_unauthenticated_slots() {
-    let (server, socket) = (in_memory_server(), TcpListener::bind("127.0.0.1:0").await.unwrap());
-    let (address, mut silent) = (socket.local_addr().unwrap(), Vec::new());
+    let server = in_memory_server();
+    let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = socket.local_addr().unwrap();
+    let mut silent = Vec::new();
     for _ in 0..30 {
         silent.push(connect(address, 2).await);
     }

@@ -193,7 +193,8 @@ fn message_texts<'a>(response: &'a Value, field: &str) -> Vec<&'a str> {
 
 #[tokio::test]
 async fn produced_message_is_searchable_and_partitioned_like_java_client() {
-    let (server, query) = (in_memory_server(), json!({ "topic": "t", "text": "PEAR" }));
+    let server = in_memory_server();
+    let query = json!({ "topic": "t", "text": "PEAR" });
     Client::new(&server).create_topic("t", 12, &[]).await;
     let tab = BrowserTab::open(&server).await;
     let message =
@@ -293,7 +294,9 @@ async fn paged_search_returns_each_match_once_in_both_directions() {
         tab.call("produce", json!({ "topic": "t", "value": value, "partition": n % 2 })).await;
     }
     for from in [json!("earliest"), Value::Null] {
-        let (mut ranges, mut found, mut page_count) = (Value::Null, Vec::new(), 0);
+        let mut ranges = Value::Null;
+        let mut found = Vec::new();
+        let mut page_count = 0;
         loop {
             let query = json!({ "topic": "t", "text": "X", "from": from, "ranges": ranges });
             let response = tab.call("search", query).await;
@@ -302,7 +305,8 @@ async fn paged_search_returns_each_match_once_in_both_directions() {
                     .iter()
                     .map(|text| text[1..].parse::<u32>().unwrap()),
             );
-            (ranges, page_count) = (response["ranges"].clone(), page_count + 1);
+            ranges = response["ranges"].clone();
+            page_count = page_count + 1;
             if response["remaining"] == 0 {
                 break;
             }
@@ -421,8 +425,9 @@ async fn huge_committed_offsets_do_not_overflow() {
 
 #[tokio::test]
 async fn https_has_secure_cookies_and_is_not_blocked_by_slow_handshakes() {
-    let (server, authority, dir) =
-        (in_memory_server(), CertificateAuthority::new(), TempDir::new().unwrap());
+    let server = in_memory_server();
+    let authority = CertificateAuthority::new();
+    let dir = TempDir::new().unwrap();
     assert!(create_alice(&server).await);
     let tls = Some(authority.create_server_acceptor(dir.path(), false));
     let address =
@@ -430,7 +435,8 @@ async fn https_has_secure_cookies_and_is_not_blocked_by_slow_handshakes() {
     let mut stalled = TcpStream::connect(address).await.unwrap();
     stalled.write_all(&[22, 3]).await.unwrap();
     let send = async |request: String| {
-        let (mut stream, mut response) = (authority.connect(address, None).await, String::new());
+        let mut stream = authority.connect(address, None).await;
+        let mut response = String::new();
         stream.write_all(request.as_bytes()).await.unwrap();
         stream.read_to_string(&mut response).await.unwrap();
         response
@@ -439,7 +445,8 @@ async fn https_has_secure_cookies_and_is_not_blocked_by_slow_handshakes() {
     let html = send("GET / HTTP/1.0\r\nHost: console.example\r\n\r\n".into()).await;
     let sign_in = |scheme| {
         let body = json!({ "user": "alice", "password": "secret " }).to_string();
-        let (token, length) = (csrf_token(&html), body.len());
+        let token = csrf_token(&html);
+        let length = body.len();
         send(format!(
             "POST /console/api/login HTTP/1.0\r\nHost: console.example\r\nOrigin: {scheme}://console.example\r\n\
              X-Straum-Token: {token}\r\nContent-Length: {length}\r\n\r\n{body}"
@@ -455,7 +462,8 @@ async fn https_has_secure_cookies_and_is_not_blocked_by_slow_handshakes() {
 async fn live_tail_returns_each_new_message_once() {
     let server = in_memory_server();
     Client::new(&server).create_topic("t", 2, &[]).await;
-    let (tab, mut since) = (BrowserTab::open(&server).await, json!({}));
+    let tab = BrowserTab::open(&server).await;
+    let mut since = json!({});
     for values in [&["a", "b"][..], &[], &["c"]] {
         for (partition, value) in values.iter().enumerate() {
             tab.call("produce", json!({ "topic": "t", "partition": partition, "value": value }))
@@ -482,7 +490,8 @@ async fn start_registry() -> ConsoleOptions {
         json!({ "type": "record", "name": "R", "fields": [{ "name": "fruit", "type": "string" }] });
     let body = json!({ "schema": schema.to_string() }).to_string();
     tokio::spawn(async move {
-        let (mut stream, mut request) = (listener.accept().await.unwrap().0, Vec::new());
+        let mut stream = listener.accept().await.unwrap().0;
+        let mut request = Vec::new();
         drop(listener);
         while !request.ends_with(b"\r\n\r\n") {
             request.push(stream.read_u8().await.unwrap());
@@ -516,7 +525,8 @@ async fn records_with_a_schema_are_decoded_and_failures_affect_only_their_record
 
 #[tokio::test]
 async fn consumer_that_never_commits_has_lag_and_is_stuck() {
-    let (server, mut sampler) = (in_memory_server(), Sampler::new());
+    let server = in_memory_server();
+    let mut sampler = Sampler::new();
     let mut client = Client::new(&server);
     client.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v"); 5])).await;
     join_group(&mut client).await;
@@ -543,7 +553,8 @@ async fn consumer_that_never_commits_has_lag_and_is_stuck() {
 
 #[tokio::test]
 async fn lag_of_open_transaction_or_of_markers_is_not_a_stuck_consumer() {
-    let (server, mut sampler) = (in_memory_server(), Sampler::new());
+    let server = in_memory_server();
+    let mut sampler = Sampler::new();
     let mut client = Client::new(&server);
     client.create_topic("t", 1, &[]).await;
     let mut producer = TxnProducer::new(&mut client, "w", 2).await;
@@ -569,7 +580,8 @@ async fn lag_of_open_transaction_or_of_markers_is_not_a_stuck_consumer() {
 #[tokio::test]
 async fn canceled_query_does_not_keep_waiting_for_memory() {
     let server = in_memory_server();
-    let (tab, budget) = (BrowserTab::open(&server).await, &server.limits.memory);
+    let tab = BrowserTab::open(&server).await;
+    let budget = &server.limits.memory;
     let held = ["a", "b"].map(|client| budget.open_account(client.into(), 1).empty_reservation());
     for memory in &held {
         memory.resize(budget.capacity_bytes());

@@ -43,7 +43,8 @@ fn is_other_port_open(open: u16, other: u16, configure: impl FnOnce(&mut Command
 /// Otherwise, configuring a TLS listener would leave a plaintext listener open beside it.
 #[test]
 fn explicit_listener_replaces_default_plaintext_listener() {
-    let (default, custom) = (free_port(), free_port());
+    let default = free_port();
+    let custom = free_port();
     let listen = format!("127.0.0.1:{custom}");
     assert!(!is_other_port_open(default, custom, |_, _| {}));
     assert!(

@@ -64,7 +64,8 @@ fn assert_up_to_date(page: &str, generated: &str) {
 fn render_options() -> String {
     let command = Command::command();
     let options = command.find_subcommand("serve").unwrap().get_arguments();
-    let (mut page, mut section) = (String::new(), "");
+    let mut page = String::new();
+    let mut section = "";
     for option in options.filter(|option| !option.get_id().as_str().contains('.')) {
         let heading = option.get_help_heading().unwrap_or("Configuration file");
         if heading != section {
@@ -206,7 +207,8 @@ fn image_tags_match_the_version() {
 
 /// Returns the anchors of a page's headings, as GitHub and mdBook derive them.
 fn heading_anchors(page: &str) -> BTreeSet<String> {
-    let (mut anchors, mut heading) = (BTreeSet::new(), String::new());
+    let mut anchors = BTreeSet::new();
+    let mut heading = String::new();
     for event in Parser::new(page) {
         match event {
             Event::Start(Tag::Heading { .. }) => heading.clear(),
@@ -224,7 +226,8 @@ fn heading_anchors(page: &str) -> BTreeSet<String> {
 
 #[test]
 fn links_resolve_and_every_page_is_in_the_book() {
-    let (pages, book) = (read_markdown_pages(), repository_root().join("docs"));
+    let pages = read_markdown_pages();
+    let book = repository_root().join("docs");
     let summary = book.join("SUMMARY.md");
     let mut unlisted: BTreeSet<_> =
         pages.keys().filter(|path| path.starts_with(&book) && **path != summary).collect();

@@ -35,7 +35,8 @@ pub(crate) fn start_proxy(broker: SocketAddr, bug: Option<Bug>) -> SocketAddr {
     let injector = Arc::new(BugInjector::new(bug));
     thread::spawn(move || {
         for client in listener.incoming() {
-            let (client, injector) = (client.unwrap(), Arc::clone(&injector));
+            let client = client.unwrap();
+            let injector = Arc::clone(&injector);
             // On failure, both the client connection and the broker connection are closed.
             thread::spawn(move || connection::serve(client, broker, &injector).ok());
         }

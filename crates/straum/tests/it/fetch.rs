@@ -90,7 +90,8 @@ fn incremental_fetch_lists_only_changed_partitions() {
 #[test]
 fn waiting_incremental_fetch_is_woken_by_an_unlisted_partition() {
     run_in_every_mode(|brokers| async move {
-        let (mut consumer, mut producer) = (brokers.client(0), brokers.client(1));
+        let mut consumer = brokers.client(0);
+        let mut producer = brokers.client(1);
         consumer.create_topic("t", 2, &[]).await;
         let id = open_session(&mut consumer, &[0, 1]).await;
         let request = incremental(id, 1).with_min_bytes(1).with_max_wait_ms(60_000);
@@ -150,8 +151,8 @@ async fn least_recently_used_sessions_are_evicted_to_bound_memory() {
     let server = in_memory_server();
     let mut client = Client::new(&server);
     client.create_topic("t", 1, &[]).await;
-    let (abandoned, active) =
-        (open_session(&mut client, &[0]).await, open_session(&mut client, &[0]).await);
+    let abandoned = open_session(&mut client, &[0]).await;
+    let active = open_session(&mut client, &[0]).await;
     let long_names = (0..100).map(|topic| fetch_request(&format!("{topic:10000}"), &[0], 0).topics);
     let large = incremental(0, 0).with_topics(long_names.flatten().collect());
     for epoch in 1..=30 {
@@ -168,7 +169,8 @@ async fn least_recently_used_sessions_are_evicted_to_bound_memory() {
 #[tokio::test]
 async fn session_stays_in_the_cache_while_its_request_waits_for_memory() {
     let server = in_memory_server();
-    let (mut client, memory) = (Client::new(&server), &server.limits.memory);
+    let mut client = Client::new(&server);
+    let memory = &server.limits.memory;
     client.create_topic("t", 1, &[]).await;
     let id = open_session(&mut client, &(0..10_000).collect::<Vec<_>>()).await;
     let others = memory.open_account("others".into(), 1).empty_reservation();
@@ -198,7 +200,8 @@ fn lagging_consumer_does_not_wait_for_min_bytes() {
             [(4_000, 50_000, 4_000), (4_000, 4_000, 50_000), (50_000, 50_000, 4_000)]
         {
             let mut request = fetch_request("t", &[0], 0).with_max_wait_ms(60_000);
-            (request.min_bytes, request.max_bytes) = (min_bytes, max_bytes);
+            request.min_bytes = min_bytes;
+            request.max_bytes = max_bytes;
             request.topics[0].partitions[0].partition_max_bytes = partition_max_bytes;
             let response = timeout(Duration::from_secs(50), client.call(&request, VERSION)).await;
             assert_eq!(listed(&response.unwrap()), [("t", 0, true)]);
@@ -229,7 +232,8 @@ fn repeated_partition_is_read_once() {
 fn topics_are_found_by_id() {
     run_in_every_mode(|brokers| async move {
         let id = brokers.create_topic(0, "t", 1).await;
-        let (mut client, unknown) = (brokers.client(1), Uuid::from_u128(7));
+        let mut client = brokers.client(1);
+        let unknown = Uuid::from_u128(7);
         let mut request = produce_request("", vec![(0, batch(NON_IDEMPOTENT, &[(1, None, "a")]))]);
         request.topic_data.push(request.topic_data[0].clone().with_topic_id(unknown));
         request.topic_data[0].topic_id = id;

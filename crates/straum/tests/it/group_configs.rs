@@ -42,8 +42,8 @@ async fn replace(
 
 #[tokio::test]
 async fn replacing_the_configs_of_one_broker_keeps_those_of_the_cluster() {
-    let (client, name) =
-        (&mut Client::new(&in_memory_server()), "log.cleaner.min.compaction.lag.ms");
+    let client = &mut Client::new(&in_memory_server());
+    let name = "log.cleaner.min.compaction.lag.ms";
     assert_eq!(set(client, (BROKER, ""), name, "9").await, 0);
     for (broker, code, expected) in [("1", InvalidRequest.code(), "9"), ("", 0, "0")] {
         assert_eq!(replace(client, (BROKER, broker), &[("num.partitions", Some("2"))]).await, code);
@@ -193,7 +193,8 @@ async fn broker_configs_limit_sessions_members_and_offset_metadata() {
 async fn null_values_and_duplicates_are_rejected() {
     let client = &mut Client::new(&in_memory_server());
     client.create_topic("t", 1, &[("cleanup.policy", "compact")]).await;
-    let (topic, name) = ((TOPIC, "t"), "cleanup.policy");
+    let topic = (TOPIC, "t");
+    let name = "cleanup.policy";
     let mut requests = [0, 2, 3]
         .map(|operation| {
             let mut request = alter_config_request(topic, name, None);
@@ -219,7 +220,8 @@ async fn null_values_and_duplicates_are_rejected() {
 #[tokio::test]
 async fn long_config_value_is_described_whole() {
     let client = &mut Client::new(&in_memory_server());
-    let (name, replicas) = ("leader.replication.throttled.replicas", ["0:1"; 1_000].join(","));
+    let name = "leader.replication.throttled.replicas";
+    let replicas = ["0:1"; 1_000].join(",");
     client.create_topic("t", 1, &[(name, &replicas)]).await;
     assert_eq!(describe_configs(client, TOPIC, "t").await[name].0, replicas);
 }

@@ -364,7 +364,8 @@ async fn unknown_member_does_not_change_group_protocol() {
 #[tokio::test]
 async fn static_member_with_zero_rebalance_timeout_does_not_block_broker() {
     let server = in_memory_server();
-    let (mut dynamic_client, mut static_client) = (Client::new(&server), Client::new(&server));
+    let mut dynamic_client = Client::new(&server);
+    let mut static_client = Client::new(&server);
     let alone = join_group(&mut static_client, "", Some("i")).await;
     sync_group(&mut static_client, &alone, b"").await;
     let rejoin = async {

@@ -280,7 +280,8 @@ async fn large_requests_waiting_for_slow_disk_eventually_succeed() {
     let blocked = server.broker.read(move |_| resumed.recv().is_ok());
     let large = batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(900_000))]);
     let producers = (0..100).map(|_| {
-        let (mut client, large) = (Client::new(&server), large.clone());
+        let mut client = Client::new(&server);
+        let large = large.clone();
         tokio::spawn(async move { client.produce("t", large).await.error_code })
     });
     let producers: Vec<_> = producers.collect();

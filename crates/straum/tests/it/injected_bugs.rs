@@ -388,7 +388,8 @@ async fn heartbeat(client: &mut Client, member: &StrBytes) -> i16 {
 #[tokio::test]
 async fn accept_zombie_commit_acknowledges_evicted_member() {
     let proxied = ProxiedBroker::new(Bug::AcceptZombieCommit).await;
-    let (mut client, mut direct) = (proxied.client().await, connect(proxied.broker).await);
+    let mut client = proxied.client().await;
+    let mut direct = connect(proxied.broker).await;
     let protocol = JoinGroupRequestProtocol::default().with_name(str_bytes("range"));
     let join = JoinGroupRequest::default()
         .with_group_id(group_id("g"))

@@ -155,7 +155,8 @@ async fn fetch_at_log_end_after_kill_waits_for_next_record() {
         produce_sequence(&mut client, 1, 0).await;
         assert_eq!(client.fetch("t", 0).await.1, 1);
         broker.kill_and_restart();
-        let (mut client, mut producer) = (broker.connect().await, broker.connect().await);
+        let mut client = broker.connect().await;
+        let mut producer = broker.connect().await;
         let mut results = Vec::new();
         for _ in 0..20 {
             results.push(client.fetch("t", 1).await);

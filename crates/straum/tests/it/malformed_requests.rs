@@ -29,7 +29,8 @@ fn mutate_request(rng: &mut fastrand::Rng, recorded: &[Vec<u8>]) -> Vec<u8> {
 /// Aborts the test binary if the broker panics, which would otherwise only close one connection.
 /// Other tests fail as usual; their threads are recognized by the `::` in their names.
 pub(crate) fn abort_on_broker_panic() {
-    let (test_thread, default_hook) = (thread::current().id(), panic::take_hook());
+    let test_thread = thread::current().id();
+    let default_hook = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
         let thread = thread::current();
         if thread.id() != test_thread && thread.name().is_some_and(|name| name.contains("::")) {

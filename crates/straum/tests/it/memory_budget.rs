@@ -85,8 +85,10 @@ async fn stalled_clients_stay_within_budget_and_make_room_for_others() {
         ("unread responses", encode_frame(&fetch, 11, 1).repeat(5)),
     ];
     for (name, bytes) in stalls {
-        let (server, bytes) = (small_server(), Bytes::from(bytes));
-        let (memory, mut light) = (&server.limits.memory, Client::new(&server));
+        let server = small_server();
+        let bytes = Bytes::from(bytes);
+        let memory = &server.limits.memory;
+        let mut light = Client::new(&server);
         for _ in 0..4 {
             light.produce("t", batch_of(900_000)).await;
         }
@@ -141,7 +143,8 @@ async fn member_that_waits_for_rebalance_holds_no_request_memory() {
 #[tokio::test]
 async fn repeated_sync_is_not_answered_without_memory_for_the_assignment() {
     let server = small_server();
-    let (memory, mut client) = (&server.limits.memory, Client::new(&server));
+    let memory = &server.limits.memory;
+    let mut client = Client::new(&server);
     let joined = client.call(&join_group("g").with_rebalance_timeout_ms(60_000), 2).await;
     let sync = SyncGroupRequest::default()
         .with_group_id(join_group("g").group_id)
@@ -166,7 +169,8 @@ async fn repeated_sync_is_not_answered_without_memory_for_the_assignment() {
 
 /// Creates topic `t`, and holds old versions of it until no more requests may wait.
 async fn pin_old_topics(server: &Arc<ServerState>) -> Vec<Arc<MetadataImage>> {
-    let (mut client, mut held) = (Client::new(server), Vec::new());
+    let mut client = Client::new(server);
+    let mut held = Vec::new();
     client.create_topic("t", 5_000, &[]).await;
     while server.limits.memory.check_may_wait().is_ok() {
         assert!(held.len() < 100, "old versions are not counted");
@@ -205,7 +209,8 @@ async fn one_large_change_of_each_user_may_wait_until_twice_as_much_is_pinned() 
 #[tokio::test]
 async fn no_more_requests_wait_once_too_many_old_versions_of_topics_are_held() {
     let server = small_server();
-    let (memory, mut client) = (&server.limits.memory, Client::new(&server));
+    let memory = &server.limits.memory;
+    let mut client = Client::new(&server);
     let held = pin_old_topics(&server).await;
     let hog = memory.open_account("hog".into(), 1).empty_reservation();
     hog.resize(memory.capacity_bytes() - 400_000);
@@ -241,11 +246,11 @@ async fn request_runs_although_its_client_does_not_read_earlier_responses() {
 #[test]
 fn small_admin_request_reserves_memory_for_the_configs_that_it_rewrites() {
     let mut simulation = Simulation::start_balanced(1);
-    let (mut client, memory) =
-        (simulation.client(1), Arc::clone(&simulation.server(1).limits.memory));
+    let mut client = simulation.client(1);
+    let memory = Arc::clone(&simulation.server(1).limits.memory);
     simulation.wait_for(async move {
-        let (replicas, mut request) =
-            (vec!["0:0"; 3_000].join(","), CreatePartitionsRequest::default());
+        let replicas = vec!["0:0"; 3_000].join(",");
+        let mut request = CreatePartitionsRequest::default();
         for name in (0..20).map(|number| format!("t{number}")) {
             client
                 .create_topic(&name, 1, &[("leader.replication.throttled.replicas", &replicas)])
@@ -313,7 +318,8 @@ async fn produce_that_waits_for_the_broker_thread_does_not_share_the_log_names()
 async fn connection_with_a_large_history_is_evicted_while_it_is_muted_or_waits_for_memory() {
     for is_muted in [true, false] {
         let server = small_server();
-        let (memory, mut other) = (&server.limits.memory, Client::new(&server));
+        let memory = &server.limits.memory;
+        let mut other = Client::new(&server);
         other.create_topic("t", 1, &[]).await;
         let rate = [("producer_byte_rate", Some(if is_muted { 1.0 } else { 1e12 }))];
         other.call(&alter_request(&[("user", Some("heavy"))], &rate), 1).await;
@@ -372,7 +378,8 @@ async fn heavy_connection_that_waits_for_the_broker_is_evicted_last() {
 #[tokio::test(start_paused = true)]
 async fn connection_does_not_wait_for_memory_forever() {
     let server = small_server();
-    let (memory, mut client) = (&server.limits.memory, Client::new(&server));
+    let memory = &server.limits.memory;
+    let mut client = Client::new(&server);
     let hog = memory.open_account("hog".into(), 1).empty_reservation();
     hog.resize(memory.capacity_bytes());
     client.send(&[0, 1, 0, 0, 0, 18]).await;
@@ -385,7 +392,8 @@ async fn connection_does_not_wait_for_memory_forever() {
 #[test]
 fn request_is_dropped_if_its_client_leaves_while_it_waits_for_memory() {
     let mut simulation = Simulation::start_balanced(1);
-    let (mut client, server) = (simulation.client(1), simulation.server(1));
+    let mut client = simulation.client(1);
+    let server = simulation.server(1);
     let memory = Arc::clone(&server.limits.memory);
     simulation.wait_for(async move {
         client.create_topic("t", 1, &[]).await;
@@ -471,7 +479,8 @@ fn timestamp_lookup_keeps_its_memory_after_its_client_hangs_up() {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     runtime.enable_all().max_blocking_threads(1).build().unwrap().block_on(async {
         let server = small_server();
-        let (references, mut client) = (Arc::strong_count(&server), Client::new(&server));
+        let references = Arc::strong_count(&server);
+        let mut client = Client::new(&server);
         client.create_topic("t", 1, &[]).await;
         client.produce("t", batch_of(1)).await;
         // The lookup cannot end while this occupies the only thread.
@@ -506,7 +515,8 @@ async fn request_that_cannot_fit_closes_only_its_connection() {
 #[tokio::test]
 async fn large_describes_that_do_not_fit_together_finish_or_are_closed() {
     let server = small_server();
-    let (mut admin, mut resources) = (Client::new(&server), Vec::new());
+    let mut admin = Client::new(&server);
+    let mut resources = Vec::new();
     for topic in (0..1_200).map(|number| format!("t{number}")) {
         admin.create_topic(&topic, 1, &[]).await;
         let resource = DescribeConfigsResource::default().with_configuration_keys(None);
@@ -555,7 +565,8 @@ async fn search_plan_is_charged_by_the_job_that_makes_it() {
     let is_charged = || server.limits.memory.usage().used_bytes > READ_THREAD_BYTES;
     // The broker's thread and the request's task take turns.
     for _ in 0..1_000 {
-        let ((entered, has_entered), (release, released)) = (mpsc::channel(), mpsc::channel());
+        let (entered, has_entered) = mpsc::channel();
+        let (release, released) = mpsc::channel();
         let _blocker = server.broker.read_local(move |_| (entered.send(()), released.recv()));
         has_entered.recv().unwrap();
         if is_charged() {

@@ -212,7 +212,8 @@ fn partitions_without_a_commit_are_limited_and_displace_no_committed_offset() {
         for group in (0..10).map(|index| format!("live-a{index}")).chain(["live-b".into()]) {
             join_classic(&mut client, &group, 10_000).await;
         }
-        let (mut lags, mut scan) = (Vec::new(), LagScan::default());
+        let mut lags = Vec::new();
+        let mut scan = LagScan::default();
         while !scan.is_complete() {
             let (page, rest) = brokers.servers()[0].broker.read_lag_page(scan).await.unwrap();
             lags.extend(page);
@@ -254,8 +255,8 @@ fn traffic_and_errors_count_from_zero_until_the_topic_is_deleted() {
         let scrape = Scrape::new(&brokers).await;
         assert_eq!((traffic(&scrape), errors(&scrape)), ([0; 4], [0; 3]));
 
-        let (mut client, records) =
-            (brokers.client(1), batch(NON_IDEMPOTENT, &[(1, None, "x"); 3]));
+        let mut client = brokers.client(1);
+        let records = batch(NON_IDEMPOTENT, &[(1, None, "x"); 3]);
         let batches = [0, 7, 8].map(|partition| (partition, records.clone()));
         client.call(&produce_request("t", batches.into()), 9).await;
         for _ in 0..2 {
@@ -279,7 +280,8 @@ fn traffic_and_errors_count_from_zero_until_the_topic_is_deleted() {
 fn each_open_transaction_is_reported_by_one_broker() {
     run_in_every_mode(|brokers| async move {
         brokers.create_topic(0, "t", 1).await;
-        let (mut client, mut producers) = (brokers.client(0), Vec::new());
+        let mut client = brokers.client(0);
+        let mut producers = Vec::new();
         for id in ["a", "b", "c", "d", "e"] {
             let mut producer = TxnProducer::new(&mut client, id, 2).await;
             producer.send(&mut client, "t", "x").await;
@@ -287,7 +289,8 @@ fn each_open_transaction_is_reported_by_one_broker() {
         }
         TxnProducer::new(&mut client, "idle", 2).await;
         assert_eq!(producers[0].end_txn(&mut client, true).await, 0);
-        let (scrape, count) = (Scrape::new(&brokers).await, brokers.servers().len());
+        let scrape = Scrape::new(&brokers).await;
+        let count = brokers.servers().len();
         assert_eq!(scrape.sum("straum_open_transactions"), 4);
         assert_eq!(scrape.values("straum_live_brokers"), vec![count; count]);
     });
@@ -299,7 +302,8 @@ fn scrape_with_gzip(log: &[serde_json::Value]) -> String {
     let address = url.trim_start_matches("http://").trim_end_matches('/');
     let mut stream = std::net::TcpStream::connect(address).unwrap();
     stream.write_all(b"GET /metrics HTTP/1.0\r\nAccept-Encoding: gzip\r\n\r\n").unwrap();
-    let (mut response, mut text) = (Vec::new(), String::new());
+    let mut response = Vec::new();
+    let mut text = String::new();
     stream.read_to_end(&mut response).unwrap();
     let body_at = response.windows(4).position(|bytes| bytes == b"\r\n\r\n").unwrap() + 4;
     assert!(String::from_utf8_lossy(&response[..body_at]).contains("content-encoding: gzip"));

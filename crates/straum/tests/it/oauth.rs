@@ -36,7 +36,8 @@ pub(crate) fn claims(user: &str) -> Value {
 
 impl TokenIssuer {
     pub(crate) fn new() -> Self {
-        let (rng, algorithm) = (SystemRandom::new(), &ECDSA_P256_SHA256_FIXED_SIGNING);
+        let rng = SystemRandom::new();
+        let algorithm = &ECDSA_P256_SHA256_FIXED_SIGNING;
         let key = EcdsaKeyPair::generate_pkcs8(algorithm, &rng).unwrap();
         Self(EcdsaKeyPair::from_pkcs8(algorithm, key.as_ref(), &rng).unwrap())
     }
@@ -44,7 +45,8 @@ impl TokenIssuer {
     /// Returns a JWKS with the issuer's public key and a symmetric key that the broker must ignore.
     pub(crate) fn jwks(&self) -> String {
         let (x, y) = self.0.public_key().as_ref()[1..].split_at(32);
-        let (x, y) = (base64url(x), base64url(y));
+        let x = base64url(x);
+        let y = base64url(y);
         let secret = json!({"kty": "oct", "kid": "s", "k": base64url("secret")});
         let public = json!({"kty": "EC", "crv": "P-256", "kid": "k", "x": x, "y": y, "use": "sig"});
         json!({"keys": [secret, public]}).to_string()

@@ -75,7 +75,8 @@ fn interleaved_parts_of_objects_that_exceed_the_cache_are_downloaded_once() {
 
 #[test]
 fn cache_does_not_keep_the_buffer_in_which_an_object_arrived() {
-    let (runtime, buffer) = (Runtime::new().unwrap(), Bytes::from(vec![0; 400_000]));
+    let runtime = Runtime::new().unwrap();
+    let buffer = Bytes::from(vec![0; 400_000]);
     let (store, _) = store_with_objects(&runtime, &[buffer.slice(..20)]);
     store.read(&[(data_object(0), 0..20)], &mut |_| ()).unwrap();
     runtime.block_on(store.delete(vec![data_object(0)]));
@@ -209,7 +210,8 @@ fn object_age_uses_store_clock_not_local_clock() {
 /// Alerts depend on this metric, because the broker stays up and keeps serving reads.
 #[test]
 fn failure_metric_counts_failed_puts_but_not_conflicts() {
-    let (runtime, metrics) = (Runtime::new().unwrap(), Metrics::default());
+    let runtime = Runtime::new().unwrap();
+    let metrics = Metrics::default();
     let full = FaultyStore { is_read_only: true.into(), ..FaultyStore::default() };
     let failures = |inner: FaultyStore| {
         let handle = runtime.handle().clone();
@@ -246,8 +248,9 @@ fn invalid_store_url_error_lists_supported_schemes() {
 #[test]
 fn disk_cache_serves_repeated_reads_without_requests() {
     const OBJECTS: u64 = 20;
-    let (dir, runtime, metrics) =
-        (TempDir::new().unwrap(), Runtime::new().unwrap(), Metrics::default());
+    let dir = TempDir::new().unwrap();
+    let runtime = Runtime::new().unwrap();
+    let metrics = Metrics::default();
     let mut store = Store::open("memory:///", runtime.handle().clone(), metrics.clone()).unwrap();
     store.enable_disk_cache(dir.path(), 1 << 30).unwrap();
     for number in 0..OBJECTS {

@@ -80,7 +80,8 @@ async fn entries_propagate_before_and_after_coordinator_failover() {
 #[tokio::test(flavor = "multi_thread")]
 async fn entries_propagate_over_mutual_tls_listener() {
     run_scenario(async {
-        let (authority, dir) = (CertificateAuthority::new(), TempDir::new().unwrap());
+        let authority = CertificateAuthority::new();
+        let dir = TempDir::new().unwrap();
         let tls = authority.create_server_acceptor(dir.path(), true);
         let bucket = Arc::new(InMemory::new());
         let start = || {
@@ -93,7 +94,8 @@ async fn entries_propagate_over_mutual_tls_listener() {
                 BrokerOptions::default(),
             )
         };
-        let (mut a, mut b) = (start().await, start().await);
+        let mut a = start().await;
+        let mut b = start().await;
         wait_for_propagation(&mut a, &mut b).await;
         wait_for_propagation(&mut b, &mut a).await;
     })
@@ -110,7 +112,8 @@ async fn connection_limits_lock_out_clients_but_not_brokers() {
             let options = BrokerOptions { configs: configs.into(), ..BrokerOptions::default() };
             ClusteredBroker::start_with_options(store, None, true, None, options)
         };
-        let (mut a, mut b) = (start().await, start().await);
+        let mut a = start().await;
+        let mut b = start().await;
         wait_for_propagation(&mut a, &mut b).await;
         let stream = tokio::net::TcpStream::connect(("127.0.0.1", a.port)).await.unwrap();
         let request = MetadataRequest::default();

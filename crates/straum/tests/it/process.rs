@@ -108,7 +108,8 @@ fn sequenced_batch(n: i32) -> bytes::Bytes {
 #[tokio::test]
 async fn acknowledged_records_survive_kills_exactly_once() {
     let dir = TempDir::new().unwrap();
-    let (mut next, mut kills) = (0, 0);
+    let mut next = 0;
+    let mut kills = 0;
     while kills < 3 {
         let mut broker = BrokerProcess::start(dir.path());
         let mut client = broker.client().await;
@@ -402,7 +403,8 @@ async fn startup_truncates_torn_tail_and_rejects_corruption() {
 #[tokio::test]
 async fn metrics_report_group_lag_and_the_heap() {
     let dir = TempDir::new().unwrap();
-    let (port, monitor) = (free_port(), free_port());
+    let port = free_port();
+    let monitor = free_port();
     let mut command = broker_command(dir.path(), port);
     command.arg(format!("--monitor=127.0.0.1:{monitor}")).stderr(Stdio::inherit());
     let mut broker = BrokerProcess { child: command.spawn().unwrap(), port };
@@ -493,7 +495,8 @@ async fn localhost_is_reachable_over_ipv4_and_ipv6() {
     let local: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
     let is_available = |ip: &IpAddr| TcpListener::bind((*ip, 0)).is_ok();
     for host in ["localhost", "PLAINTEXT://0.0.0.0", "PLAINTEXT://[::]"] {
-        let (dir, port) = (TempDir::new().unwrap(), free_port());
+        let dir = TempDir::new().unwrap();
+        let port = free_port();
         let mut command = serve_command();
         command.arg("--data-dir").arg(dir.path()).arg(format!("--listen={host}:{port}"));
         let mut broker = BrokerProcess { child: command.spawn().unwrap(), port };
@@ -610,7 +613,8 @@ async fn deleting_topic_frees_space_on_full_disk() {
 /// Any client can trigger these log lines at will.
 #[tokio::test]
 async fn client_triggered_log_lines_are_rate_limited() {
-    let (dir, port) = (TempDir::new().unwrap(), free_port());
+    let dir = TempDir::new().unwrap();
+    let port = free_port();
     let mut broker =
         BrokerProcess { child: broker_command(dir.path(), port).spawn().unwrap(), port };
     for _ in 0..200 {
@@ -629,7 +633,8 @@ async fn client_triggered_log_lines_are_rate_limited() {
 /// The journal needs a file descriptor for each new segment, and the broker exits if it gets none.
 #[tokio::test]
 async fn idle_connections_do_not_exhaust_file_descriptors() {
-    let (dir, port) = (TempDir::new().unwrap(), free_port());
+    let dir = TempDir::new().unwrap();
+    let port = free_port();
     let mut limited = isolated_command("sh");
     limited.args(["-c", "ulimit -n 64 && exec \"$0\" serve \"$@\"", env!("CARGO_BIN_EXE_straum")]);
     limited.arg("--data-dir").arg(dir.path()).arg(format!("--listen=127.0.0.1:{port}"));

@@ -102,7 +102,8 @@ async fn quotas_survive_a_restart_and_are_described_by_filter() {
     broker.restart().await;
 
     assert_eq!(broker.server().broker.image().client_quotas().entities().count(), 4);
-    let (alice, any_user) = (("user", 0, Some("alice")), ("user", 2, None));
+    let alice = ("user", 0, Some("alice"));
+    let any_user = ("user", 2, None);
     let cases: [(&[_], _, _); 13] = [
         (&[], false, Ok("1 2 3 4")),
         (&[], true, Ok("")),
@@ -150,7 +151,8 @@ async fn invalid_and_unauthorized_changes_have_no_effect() {
             "{rate:?}"
         );
     }
-    let (mut other, denied) = (Client::new(&server), ClusterAuthorizationFailed.code());
+    let mut other = Client::new(&server);
+    let denied = ClusterAuthorizationFailed.code();
     assert_eq!(alter(&mut other, ALICE, &[valid]).await, denied);
     assert_eq!(describe(&mut other, &[], false).await, Err(denied));
     assert!(server.broker.image().client_quotas().is_empty());
@@ -298,7 +300,8 @@ fn consumers_share_their_quota_fairly_and_are_muted_if_they_ignore_the_throttle_
             producer.call(&produce(1_000), 9).await;
         }
         let consume = async |latency_ms| {
-            let (mut client, mut bytes) = (Client::new(&server), 0);
+            let mut client = Client::new(&server);
+            let mut bytes = 0;
             let request =
                 fetch_request("t", &[0], 0).with_min_bytes(1 << 20).with_max_wait_ms(9_000);
             let consuming = async {
@@ -337,7 +340,8 @@ fn throttle_metrics_are_bounded_and_well_formed() {
 #[test]
 fn muted_requests_other_than_produce_are_dropped_if_their_client_has_left() {
     let mut simulation = Simulation::start_balanced(1);
-    let (mut admin, mut muted) = (simulation.client(1), simulation.client(1));
+    let mut admin = simulation.client(1);
+    let mut muted = simulation.client(1);
     simulation.wait_for(async move {
         admin.create_topic("t", 1, &[]).await;
         assert_eq!(alter(&mut admin, &[("client-id", None)], &[(MUTATION, Some(5.0))]).await, 0);
@@ -350,14 +354,16 @@ fn muted_requests_other_than_produce_are_dropped_if_their_client_has_left() {
         muted.send(&encode_frame(&delete_topic("t"), 4, 3)).await;
     });
     simulation.advance(Duration::from_mins(1));
-    let (mut client, next) = (simulation.client(1), batch(NON_IDEMPOTENT, &[(1, None, "v")]));
+    let mut client = simulation.client(1);
+    let next = batch(NON_IDEMPOTENT, &[(1, None, "v")]);
     assert_eq!(simulation.wait_for(async move { client.produce("t", next).await.base_offset }), 1);
 }
 
 #[test]
 fn briefly_muted_record_does_not_join_the_next_transaction() {
     let mut simulation = Simulation::start_balanced(1);
-    let (mut client, mut muted) = (simulation.client(1), simulation.client(1));
+    let mut client = simulation.client(1);
+    let mut muted = simulation.client(1);
     simulation.wait_for(async move {
         client.create_topic("t", 1, &[]).await;
         assert_eq!(alter(&mut client, &[("client-id", None)], &[(MUTATION, Some(10.0))]).await, 0);
@@ -379,7 +385,8 @@ fn briefly_muted_record_does_not_join_the_next_transaction() {
 #[test]
 fn batch_that_is_muted_for_long_does_not_overtake_its_rejected_predecessor() {
     let mut simulation = Simulation::start_balanced(1);
-    let (mut admin, mut muted) = (simulation.client(1), simulation.client(1));
+    let mut admin = simulation.client(1);
+    let mut muted = simulation.client(1);
     simulation.wait_for(async move {
         assert_eq!(alter(&mut admin, &[("client-id", None)], &[(PRODUCER, Some(1.0))]).await, 0);
         let records = |sequence| batch((42, 0, sequence), &[(1, None, &"v".repeat(100))]);

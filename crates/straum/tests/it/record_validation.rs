@@ -155,7 +155,8 @@ async fn deflate_distance_before_the_start_is_rejected() {
         encoder.flush().unwrap();
         encoder.get_ref().len()
     });
-    let (stream, valid) = (encoder.finish().unwrap(), compress(Codec::Gzip(1), &record));
+    let stream = encoder.finish().unwrap();
+    let valid = compress(Codec::Gzip(1), &record);
     let invalid = [&valid[..10], &stream[start..], &valid[valid.len() - 8..]].concat();
     assert_validation(1, &[valid], &[("distance", invalid)]).await;
 }

@@ -182,7 +182,8 @@ async fn bucket_is_served() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_is_continued_and_served() {
     for dir in extract_each_release(&["directory", "backup"]) {
-        let (source, backup) = (dir.path().join("directory"), file_url(&dir.path().join("backup")));
+        let source = dir.path().join("directory");
+        let backup = file_url(&dir.path().join("backup"));
         let report = assert_storage_command_succeeds(&["copy", source.to_str().unwrap(), &backup]);
         assert_eq!(report["copied_bytes"], 0);
         Location::cluster(&backup, None).check().await;
@@ -229,12 +230,14 @@ async fn write_fixture() {
     let archive = current_archive();
     assert!(!archive.exists(), "a released fixture never changes; raise the version first");
     let [live, frozen] = [(); 2].map(|()| TempDir::new().unwrap());
-    let (live, frozen) = (live.path(), frozen.path());
+    let live = live.path();
+    let frozen = frozen.path();
     let freeze = |name| run(Command::new("cp").arg("-R").arg(live.join(name)).arg(frozen));
 
     let _client = Location::Directory(live.join("directory")).populate().await;
     freeze("directory");
-    let (directory, backup) = (frozen.join("directory"), file_url(&frozen.join("backup")));
+    let directory = frozen.join("directory");
+    let backup = file_url(&frozen.join("backup"));
     fs::remove_file(directory.join("straum.reserve")).ok(); // It holds no data.
     assert_storage_command_succeeds(&["copy", directory.to_str().unwrap(), &backup]);
 
@@ -246,7 +249,8 @@ async fn write_fixture() {
     database.trim_beyond(0).await;
     fs::write(frozen.join("database.sql"), database.dump()).unwrap();
 
-    let (journal, objects) = (Server::primary().await, file_url(&live.join("objects")));
+    let journal = Server::primary().await;
+    let objects = file_url(&live.join("objects"));
     let _client = Location::cluster(&objects, Some(&journal.url())).populate().await;
     journal.trim_beyond(0).await;
     let dump = journal.dump().replace(&objects, "file:///objects");

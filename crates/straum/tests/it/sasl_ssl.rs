@@ -36,13 +36,15 @@ struct SaslSslBroker {
 
 impl SaslSslBroker {
     async fn start() -> Self {
-        let (dir, authority, issuer) =
-            (TempDir::new().unwrap(), CertificateAuthority::new(), TokenIssuer::new());
+        let dir = TempDir::new().unwrap();
+        let authority = CertificateAuthority::new();
+        let issuer = TokenIssuer::new();
         authority.create_server_acceptor(dir.path(), false); // Writes the certificate files.
         let path = |name: &str| dir.path().join(name);
         fs::write(path("users"), format!("alice:{PASSWORD}\n")).unwrap();
         fs::write(path("keys"), issuer.jwks()).unwrap();
-        let (port, monitor_port) = (free_port(), free_port());
+        let port = free_port();
+        let monitor_port = free_port();
         let mut command = serve_command();
         let arguments = [
             ("data-dir", path("data").display().to_string()),

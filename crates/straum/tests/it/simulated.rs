@@ -197,12 +197,14 @@ impl Simulation {
         let _entered = self.runtime.enter();
         let inner = Arc::clone(&self.bucket);
         let store = Arc::new(FaultyStore { inner, ..FaultyStore::default() });
-        let (faulty, runtime) = (Arc::clone(&store) as _, self.runtime.handle().clone());
+        let faulty = Arc::clone(&store) as _;
+        let runtime = self.runtime.handle().clone();
         let metrics = Metrics::default();
         let backend = Store::new(faulty, Path::default(), None, runtime.clone());
         let mut storage = ClusterStorage::in_bucket(backend);
         if let Some(database) = &self.database {
-            (storage.profile, storage.journal) = (database.profile, database.connect(&store));
+            storage.profile = database.profile;
+            storage.journal = database.connect(&store);
         }
         let journal = SharedJournal::open(storage, 5, runtime).unwrap();
         let address = BrokerAddress {
@@ -390,7 +392,8 @@ impl Simulation {
 
     /// Adds a member to a group. The member runs until it is aborted.
     pub(crate) fn spawn_member(&self, group: &str, protocol: RebalanceProtocol) -> AbortHandle {
-        let (network, history) = (Arc::clone(&self.network), Arc::clone(&self.history));
+        let network = Arc::clone(&self.network);
+        let history = Arc::clone(&self.history);
         let member = member::run_member(network, history, group.to_owned(), protocol);
         self.runtime.spawn(member).abort_handle()
     }

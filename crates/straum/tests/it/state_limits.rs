@@ -144,7 +144,8 @@ async fn flood_of_producers_is_evicted_once_it_can_no_longer_retry() {
 
 #[tokio::test]
 async fn producers_get_time_to_retry_after_an_outage() {
-    let (mut engine, now) = (Engine::in_memory(), straum_engine::system::now());
+    let mut engine = Engine::in_memory();
+    let now = straum_engine::system::now();
     engine.set_time(Now { time_ms: now.time_ms - 60 * MINUTE_MS, ..now });
     engine.write(&new_producers("k", 0..3_400)).unwrap();
     let server = start_server(engine, options_with_limit()).0;
@@ -211,7 +212,8 @@ async fn fill_with_offsets(server: &ServerState) -> Vec<String> {
 #[tokio::test]
 async fn open_transaction_of_one_user_does_not_lock_out_others() {
     let server = start_server(Engine::in_memory(), options_with_limit()).0;
-    let (mallory, alice) = (init_issuer(&server, "m").await, init_issuer(&server, "a").await);
+    let mallory = init_issuer(&server, "m").await;
+    let alice = init_issuer(&server, "a").await;
     let groups = fill_with_offsets(&server).await;
     for group in &groups[..500] {
         propose_as(&server, 1, [stage_command(mallory, group)]).await.ok();
@@ -301,7 +303,8 @@ async fn quotas_and_acls_can_be_set_when_the_state_is_beyond_its_limit() {
     assert_eq!(Client::new(&server).call(&request, 1).await.entries[0].error_code, 0);
     let mut created = 0;
     loop {
-        let (resource, pattern) = (ResourceType::Topic, PatternType::Literal);
+        let resource = ResourceType::Topic;
+        let pattern = PatternType::Literal;
         let name = acls::register_name(&AclBinding {
             resources: ResourcePattern { resource, pattern, name: created.to_string() },
             entry: AccessControlEntry {
@@ -350,12 +353,15 @@ fn writes_in_flight_count_toward_the_limit() {
     let create = |id: u128| {
         // Each is over half the limit, and the journal rejects both for their partitions.
         let partitions = u32::try_from(limit_bytes / 512).unwrap();
-        let (register, max_total_partitions, metadata) = ("topic/t", 0, b"{}");
+        let register = "topic/t";
+        let max_total_partitions = 0;
+        let metadata = b"{}";
         let command =
             Command::PutTopic { register, id, partitions, max_total_partitions, metadata };
         broker.propose(command.into())
     };
-    let (first, second) = (create(1), create(2));
+    let first = create(1);
+    let second = create(2);
     assert_eq!(simulation.wait_for(second), Err(WriteError::StateFull));
     simulation.wait_for(first).unwrap();
     simulation.wait_for(create(3)).unwrap();
@@ -365,10 +371,13 @@ fn writes_in_flight_count_toward_the_limit() {
 fn brokers_that_admit_writes_at_the_same_time_do_not_exceed_the_limit_together() {
     let mut simulation = Simulation::start_balanced(3);
     let limit_bytes = simulation.read_broker_state(1, Broker::state_limit_bytes);
-    let (mut writes, partitions) = (Vec::new(), u32::try_from(limit_bytes / 3_200).unwrap());
+    let mut writes = Vec::new();
+    let partitions = u32::try_from(limit_bytes / 3_200).unwrap();
     for id in 0..30 {
         // Each counts as a tenth of the limit. The journal rejects it for its partitions.
-        let (register, max_total_partitions, metadata) = ("topic/t", 0, b"{}");
+        let register = "topic/t";
+        let max_total_partitions = 0;
+        let metadata = b"{}";
         let command =
             Command::PutTopic { register, id, partitions, max_total_partitions, metadata };
         writes.push(simulation.server(1 + (id % 3) as u16).broker.propose(command.into()));
@@ -429,7 +438,8 @@ fn repeated_offset_commit_in_a_cluster_is_linearizable() {
     simulation.wait_for(commit(5)).unwrap();
     assert_eq!(stored(&mut simulation), first);
 
-    let (earlier, later) = (commit(7), commit(5));
+    let earlier = commit(7);
+    let later = commit(5);
     simulation.wait_for(earlier).unwrap();
     simulation.wait_for(later).unwrap();
     assert_eq!(stored(&mut simulation).0, 5);
@@ -449,7 +459,8 @@ fn broker_follows_the_time_of_the_cluster_after_a_suspension_but_not_beyond_its_
         assert!(simulation.read_broker_state(2, Broker::serving_ms) <= 5_000);
         for jump_ms in [0, 60 * MINUTE_MS] {
             let time_ms = simulation.wait_for({
-                let (peer, suspended) = (peer.clone(), suspended.clone());
+                let peer = peer.clone();
+                let suspended = suspended.clone();
                 async move {
                     if jump_ms > 0 {
                         peer.advance_time(jump_ms).await.unwrap();
@@ -470,7 +481,8 @@ fn repeated_offset_commits_do_not_pile_up_behind_a_read_barrier() {
     let broker = simulation.server(1).broker.clone();
     let retention = set_register(BROKER_CONFIGS, br#"{"offsets.retention.minutes":"10080"}"#);
     simulation.wait_for(broker.propose(retention.into())).unwrap();
-    let (metadata, mode) = (&vec![0; 30_000], OffsetCommitMode::Overwrite);
+    let metadata = &vec![0; 30_000];
+    let mode = OffsetCommitMode::Overwrite;
     let commit = || Command::CommitOffset { group: "g", log: "k", offset: 5, metadata, mode };
     let [first, few, many, few_again] = [1, 10, 150, 10].map(|count| {
         simulation.advance(Duration::from_secs(1));

@@ -51,7 +51,8 @@ impl Location {
 
     /// Starts a broker, or returns its exit code and its last log line.
     async fn start(&self) -> Result<Broker, (Option<i32>, String)> {
-        let (argument, mut arguments) = (self.argument(), vec!["--log-retention-ms=-1"]);
+        let argument = self.argument();
+        let mut arguments = vec!["--log-retention-ms=-1"];
         arguments.extend(if self.is_bucket {
             &["--linger=0", "--store"][..]
         } else {
@@ -106,7 +107,8 @@ impl Broker {
 
     /// Reads up to the end of the topic, or up to the first error.
     async fn consume(&mut self) -> Result<Records, Records> {
-        let (mut records, mut offset) = (Records::new(), 0);
+        let mut records = Records::new();
+        let mut offset = 0;
         loop {
             let (error, _, bytes) = self.client.fetch("t", offset).await;
             match straum::protocol::batch::split_batches(&bytes).last() {
@@ -153,8 +155,9 @@ impl Broker {
 
 /// Returns a running broker with records in a segment and in its journal.
 async fn populate(is_bucket: bool) -> (Location, Broker, Records) {
-    let (original, location, mut records) =
-        (Location::new(false), Location::new(is_bucket), Records::new());
+    let original = Location::new(false);
+    let location = Location::new(is_bucket);
+    let mut records = Records::new();
     let mut broker = original.start().await.unwrap();
     broker.client.create_topic("t", 1, &[]).await;
     broker.produce(6, &mut records).await;
@@ -241,7 +244,8 @@ async fn run_case(kind: &str, harm: Harm, is_running: bool) {
         })
     };
     let mut broker = location.start().await.unwrap();
-    let (served, mut next) = (broker.consume().await.unwrap(), Records::new());
+    let served = broker.consume().await.unwrap();
+    let mut next = Records::new();
     broker.produce(1, &mut next).await;
     let end = next.first_key_value().unwrap().0;
     assert!(
@@ -284,7 +288,8 @@ async fn campaign_damages_each_kind_of_file_before_a_start_and_under_a_running_b
 #[tokio::test]
 async fn running_cluster_is_backed_up_incrementally_and_restored() {
     let (source, mut broker, mut acknowledged) = populate(true).await;
-    let (backup, restored) = (Location::new(false), Location::new(true));
+    let backup = Location::new(false);
+    let restored = Location::new(true);
     let copy =
         |from: &Location, to: &Location| storage(&["copy", &from.argument(), &to.argument()]);
     let (_, first) = copy(&source, &backup);

@@ -102,7 +102,8 @@ impl FakeS3 {
 
     /// Returns the sum of a counter over all kinds of requests.
     fn metric(&self, name: &str) -> usize {
-        let (text, name) = (self.metrics.to_open_metrics(), format!("straum_store_{name}_total"));
+        let text = self.metrics.to_open_metrics();
+        let name = format!("straum_store_{name}_total");
         let lines = text.lines().filter(|line| line.starts_with(&name));
         lines.map(|line| line.rsplit(' ').next().unwrap().parse::<usize>().unwrap()).sum()
     }
@@ -214,7 +215,8 @@ async fn start_survives_a_fault_at_each_request_and_counts_every_attempt() {
 async fn not_found_without_an_error_code_is_not_believed() {
     for page in ["", "<p><code>/object</code> was not found", r#"{"code":404}"#] {
         let s3 = FakeS3::failing_once(1, Fault::ProxyNotFound(page));
-        let (client, path) = (s3.client(), Path::from("object"));
+        let client = s3.client();
+        let path = Path::from("object");
         client.put(&path, "contents".into()).await.unwrap();
         client.get(&path).await.unwrap();
     }
@@ -272,7 +274,9 @@ async fn stalled_download_is_hedged_and_slow_download_completes() {
 #[tokio::test(start_paused = true)]
 async fn slow_link_is_not_flooded_with_hedges() {
     let s3 = FakeS3::new(|_| Some(Fault::Delay(60 * SECOND)));
-    let (client, path, object) = (s3.client(), Path::from("object"), Bytes::from(vec![0; 4 << 20]));
+    let client = s3.client();
+    let path = Path::from("object");
+    let object = Bytes::from(vec![0; 4 << 20]);
     for _ in 0..3 {
         let puts = join_all((0..4).map(|_| client.put(&path, object.clone().into()))).await;
         assert!(puts.iter().all(Result::is_ok));
@@ -285,7 +289,8 @@ async fn slow_link_is_not_flooded_with_hedges() {
 async fn large_upload_recovers_from_hedges_that_hang_too() {
     for (hanging, seconds) in [(1, 4), (2, 20), (4, 120)] {
         let s3 = FakeS3::new(move |index| (index < hanging).then_some(Fault::Delay(HANG)));
-        let (client, path) = (s3.client(), Path::from("object"));
+        let client = s3.client();
+        let path = Path::from("object");
         let put = client.put(&path, vec![0; 8 << 20].into());
         timeout(seconds * SECOND, put).await.unwrap().unwrap();
     }
@@ -296,7 +301,8 @@ async fn large_upload_recovers_from_hedges_that_hang_too() {
 async fn retries_do_not_multiply_during_an_outage() {
     let outage_end = Instant::now() + 30 * SECOND;
     let s3 = FakeS3::new(move |_| (Instant::now() < outage_end).then_some(SLOW_DOWN));
-    let (client, mut last_put) = (s3.client(), None);
+    let client = s3.client();
+    let mut last_put = None;
     for _ in 0..30 {
         let client = client.clone();
         last_put = Some(tokio::spawn(async move { client.put(&"key".into(), "".into()).await }));

@@ -12,7 +12,8 @@ async fn client(broker: &TestBroker) -> Client {
 
 #[tokio::test]
 async fn test_brokers_are_isolated() {
-    let (first, second) = (TestBroker::start(), TestBroker::start());
+    let first = TestBroker::start();
+    let second = TestBroker::start();
     let produced =
         client(&first).await.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "a")])).await;
     assert_eq!((produced.error_code, produced.base_offset), (0, 0));

@@ -115,7 +115,8 @@ async fn connect_with(config: Arc<ClientConfig>, address: SocketAddr) -> TlsStre
 async fn start_tls_listener(server: Arc<ServerState>, tls: &Arc<TlsAcceptor>) -> SocketAddr {
     let socket = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let address = socket.local_addr().unwrap();
-    let (protocol, tls) = (SecurityProtocol::Ssl, Some(Arc::clone(tls)));
+    let protocol = SecurityProtocol::Ssl;
+    let tls = Some(Arc::clone(tls));
     tokio::spawn(accept_connections(
         server,
         socket,
@@ -131,7 +132,8 @@ fn peer_certificate(stream: &TlsStream<TcpStream>) -> Vec<u8> {
 
 #[tokio::test]
 async fn large_records_round_trip_over_tls() {
-    let (authority, dir) = (CertificateAuthority::new(), TempDir::new().unwrap());
+    let authority = CertificateAuthority::new();
+    let dir = TempDir::new().unwrap();
     let address = start_tls_listener(
         in_memory_server(),
         &authority.create_server_acceptor(dir.path(), false),
@@ -150,7 +152,8 @@ async fn large_records_round_trip_over_tls() {
 /// Renewal tools replace one file at a time, and Kubernetes mounts the files as symlinks.
 #[tokio::test]
 async fn non_atomic_certificate_rotation_does_not_disrupt_clients() {
-    let (authority, dir) = (CertificateAuthority::new(), TempDir::new().unwrap());
+    let authority = CertificateAuthority::new();
+    let dir = TempDir::new().unwrap();
     let tls = authority.create_server_acceptor(dir.path(), false);
     let address = start_tls_listener(in_memory_server(), &tls).await;
     let first = authority.connect(address, None).await;
@@ -160,7 +163,8 @@ async fn non_atomic_certificate_rotation_does_not_disrupt_clients() {
     let replace = |name: &str, text: &str| {
         let target = dir.path().join(format!("{name}.{}", text.len()));
         fs::write(&target, text).unwrap();
-        let (link, path) = (dir.path().join("link"), dir.path().join(name));
+        let link = dir.path().join("link");
+        let path = dir.path().join(name);
         symlink(target, &link).unwrap();
         fs::rename(link, path).unwrap();
         tls.reload();
@@ -182,7 +186,8 @@ async fn non_atomic_certificate_rotation_does_not_disrupt_clients() {
 /// A resumed session would keep authenticating after its certificate has expired.
 #[tokio::test]
 async fn client_certificate_is_verified_in_every_handshake() {
-    let (ca, dir) = (CertificateAuthority::new(), tempfile::tempdir().unwrap());
+    let ca = CertificateAuthority::new();
+    let dir = tempfile::tempdir().unwrap();
     let socket = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let address = socket.local_addr().unwrap();
     let listener = ListenerConfig {
@@ -202,7 +207,8 @@ async fn client_certificate_is_verified_in_every_handshake() {
 
 #[tokio::test]
 async fn plaintext_client_gets_no_response_from_tls_listener() {
-    let (authority, dir) = (CertificateAuthority::new(), TempDir::new().unwrap());
+    let authority = CertificateAuthority::new();
+    let dir = TempDir::new().unwrap();
     let address = start_tls_listener(
         in_memory_server(),
         &authority.create_server_acceptor(dir.path(), false),
@@ -218,7 +224,8 @@ async fn plaintext_client_gets_no_response_from_tls_listener() {
 /// 30 clients that never finish their handshake compete for 10 slots throughout the test.
 #[tokio::test]
 async fn idle_and_slow_clients_do_not_starve_tls_handshakes() {
-    let (authority, dir) = (CertificateAuthority::new(), TempDir::new().unwrap());
+    let authority = CertificateAuthority::new();
+    let dir = TempDir::new().unwrap();
     let address = start_tls_listener(
         in_memory_server(),
         &authority.create_server_acceptor(dir.path(), false),
@@ -249,7 +256,8 @@ async fn idle_and_slow_clients_do_not_starve_tls_handshakes() {
 /// One process covers the options, since starting it takes most of the time.
 #[tokio::test]
 async fn listeners_apply_their_client_auth_and_the_principal_mapping() {
-    let (authority, dir) = (CertificateAuthority::new(), TempDir::new().unwrap());
+    let authority = CertificateAuthority::new();
+    let dir = TempDir::new().unwrap();
     authority.create_server_acceptor(dir.path(), true);
     let [required, requested, none, sasl] = [(); 4].map(|()| free_port());
     let mut command = serve_command();
@@ -313,8 +321,9 @@ async fn wait_for_advertised_ports(connect: impl AsyncFn() -> Client) -> [i32; 2
 /// The brokers declare the same listeners in different orders.
 #[tokio::test]
 async fn tls_client_gets_tls_ports_of_all_brokers() {
-    let (authority, dir, store) =
-        (CertificateAuthority::new(), TempDir::new().unwrap(), TempDir::new().unwrap());
+    let authority = CertificateAuthority::new();
+    let dir = TempDir::new().unwrap();
+    let store = TempDir::new().unwrap();
     authority.create_server_acceptor(dir.path(), false);
     let start = |listeners: [(&str, u16); 2]| {
         let mut command = serve_command();
@@ -379,7 +388,8 @@ fn insecure_or_invalid_listener_settings_fail_at_startup() {
 
 #[test]
 fn tls_handshake_on_plaintext_listener_is_logged() {
-    let (dir, port) = (TempDir::new().unwrap(), free_port());
+    let dir = TempDir::new().unwrap();
+    let port = free_port();
     let mut command = serve_command();
     command.arg("--data-dir").arg(dir.path()).arg(format!("--listen=127.0.0.1:{port}"));
     let mut child = command.stderr(Stdio::piped()).spawn().unwrap();

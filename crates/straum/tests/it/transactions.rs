@@ -65,8 +65,8 @@ impl TxnProducer {
             .with_producer_epoch(self.id_and_epoch.1);
         let response = client.call(&request, 5).await;
         if response.error_code == 0 {
-            (self.id_and_epoch, self.next_sequence) =
-                ((*response.producer_id, response.producer_epoch), 0);
+            self.id_and_epoch = (*response.producer_id, response.producer_epoch);
+            self.next_sequence = 0;
         }
         response.error_code
     }
@@ -127,8 +127,8 @@ impl TxnProducer {
             response = client.call(&self.end_txn_request(is_commit), version).await;
         }
         if self.version == 2 && response.error_code == 0 {
-            (self.id_and_epoch, self.next_sequence) =
-                ((*response.producer_id, response.producer_epoch), 0);
+            self.id_and_epoch = (*response.producer_id, response.producer_epoch);
+            self.next_sequence = 0;
         }
         response.error_code
     }
@@ -193,7 +193,8 @@ async fn fetch_partition(
 /// Returns the values that a `read_committed` consumer sees, filtering aborted transactions as the
 /// Java consumer does.
 pub(crate) async fn read_committed(client: &mut Client, topic: &str) -> Vec<String> {
-    let (mut values, mut next) = (Vec::new(), 0);
+    let mut values = Vec::new();
+    let mut next = 0;
     loop {
         let partition = fetch_partition(client, topic, 1, next).await;
         if next == partition.last_stable_offset {
@@ -205,7 +206,8 @@ pub(crate) async fn read_committed(client: &mut Client, topic: &str) -> Vec<Stri
             let read_i64 = |position: usize| {
                 i64::from_be_bytes(batch[position..position + 8].try_into().unwrap())
             };
-            let (offset, producer) = (read_i64(0), read_i64(43));
+            let offset = read_i64(0);
+            let producer = read_i64(43);
             let started = aborted.extract_if(.., |transaction| transaction.first_offset <= offset);
             aborted_producers.extend(started.map(|transaction| *transaction.producer_id));
             let attributes = i16::from_be_bytes(batch[21..23].try_into().unwrap());
@@ -404,7 +406,8 @@ async fn delayed_commit_on_old_connection_does_not_commit_next_transaction() {
 async fn delayed_requests_do_not_vouch_for_the_abort_behind_them() {
     for (has_initialized, late_requests) in [(true, 1), (true, 2), (false, 1)] {
         let server = in_memory_server();
-        let (mut old, mut new) = (Client::new(&server), Client::new(&server));
+        let mut old = Client::new(&server);
+        let mut new = Client::new(&server);
         new.create_topic("t", 1, &[]).await;
         let first = if has_initialized { &mut old } else { &mut new };
         let mut producer = TxnProducer::new(first, "a", 1).await;
@@ -469,7 +472,8 @@ async fn reused_sequence_number_of_an_aborted_record_is_not_acknowledged() {
 #[tokio::test]
 async fn record_of_a_client_that_has_hung_up_joins_no_transaction() {
     let server = in_memory_server();
-    let (mut old, mut new) = (Client::new(&server), Client::new(&server));
+    let mut old = Client::new(&server);
+    let mut new = Client::new(&server);
     new.create_topic("t", 1, &[]).await;
     let producer = TxnProducer::new(&mut new, "a", 1).await;
     assert_eq!(producer.add_partition(&mut new, "t").await, 0);
@@ -486,7 +490,8 @@ async fn record_of_a_client_that_has_hung_up_joins_no_transaction() {
 #[tokio::test]
 async fn requests_that_have_waited_since_an_earlier_transaction_do_not_join_the_next() {
     let server = in_memory_server();
-    let (mut old, mut new) = (Client::new(&server), Client::new(&server));
+    let mut old = Client::new(&server);
+    let mut new = Client::new(&server);
     new.create_topic("t", 1, &[]).await;
     let mut producer = TxnProducer::new(&mut new, "a", 1).await;
     assert_eq!(producer.add_partition(&mut new, "t").await, 0);
@@ -578,7 +583,8 @@ async fn timeouts_are_checked_in_slices() {
     }
     let slices = server.broker.read(|broker| {
         let later = Now { time_ms: broker.now().time_ms + 600_000, ..broker.now() };
-        let (since, mut next) = (Now { time_ms: 0, ..later }, Some(String::new()));
+        let since = Now { time_ms: 0, ..later };
+        let mut next = Some(String::new());
         let mut slices = Vec::new();
         while let Some(first) = next {
             let aborts;
@@ -601,7 +607,8 @@ pub(crate) fn abort_timed_out_after(
         let now = broker.now();
         let (_, open) = broker.engine().open_transactions_from("").next().unwrap();
         let time_ms = open.started_at_ms.unwrap() + elapsed_ms;
-        let (since, later) = (Now { time_ms: 0, ..now }, Now { time_ms, ..now });
+        let since = Now { time_ms: 0, ..now };
+        let later = Now { time_ms, ..now };
         (build_timeout_aborts(broker.engine(), later, "", |_| Some(since)).0, ())
     });
     async { proposed.await.unwrap().1.unwrap() }
@@ -748,7 +755,8 @@ async fn compaction_retains_latest_committed_values_and_never_exposes_aborted_on
         let mut written = vec![Vec::new(); 3];
         for number in 0..100 {
             let index = rng.usize(..3);
-            let (producer, written) = (&mut producers[index], &mut written[index]);
+            let producer = &mut producers[index];
+            let written = &mut written[index];
             match rng.u8(..10) {
                 0..6 => {
                     let value = format!("{}:{number}", rng.u8(..4));

@@ -243,7 +243,8 @@ fn deletion_racing_with_auto_creation_and_produce_leaves_one_topic_id_and_no_orp
     run_in_every_mode(|brokers| async move {
         let brokers = &brokers;
         let producer = |index| async move {
-            let (mut client, mut ids) = (brokers.client(index), BTreeSet::new());
+            let mut client = brokers.client(index);
+            let mut ids = BTreeSet::new();
             let mut first_records = 0;
             for _ in 0..12 {
                 ids.insert(client.call(&metadata("t", true), 12).await.topics[0].topic_id);
@@ -393,7 +394,8 @@ fn delayed_writes_of_former_coordinator_have_no_effect() {
 fn paused_broker_rejects_produce_from_deleted_user() {
     let mut simulation = cluster_with_topic(3);
     let mut alice = run_clustered(&mut simulation, |brokers| async move {
-        let (mut salted, iterations) = (vec![0; 32], 4_096.try_into().unwrap());
+        let mut salted = vec![0; 32];
+        let iterations = 4_096.try_into().unwrap();
         pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, iterations, b"salt", b"secret", &mut salted);
         let user = ScramCredentialUpsertion::default()
             .with_name(str_bytes("alice"))
@@ -506,7 +508,8 @@ fn slow_reads_of_the_journal_do_not_pile_up() {
 fn slow_writes_to_the_journal_do_not_pile_up() {
     for (size_bytes, max_puts) in [(0, 9), (1 << 18, 1)] {
         let mut simulation = cluster_with_topic(1);
-        let (store, value) = (simulation.store(1), vec![0; size_bytes]);
+        let store = simulation.store(1);
+        let value = vec![0; size_bytes];
         store.hangs_on_put.store(true, Ordering::Relaxed);
         let _write =
             simulation.server(1).broker.propose(registers::set_register("test", &value).into());
@@ -518,7 +521,8 @@ fn slow_writes_to_the_journal_do_not_pile_up() {
 #[test]
 fn history_checks_do_not_download_a_large_entry() {
     let mut simulation = cluster_with_topic(1);
-    let (store, value) = (simulation.store(1), vec![0; 1 << 18]);
+    let store = simulation.store(1);
+    let value = vec![0; 1 << 18];
     let _write =
         simulation.server(1).broker.propose(registers::set_register("test", &value).into());
     simulation.advance(seconds(20));
@@ -566,7 +570,8 @@ fn new_producer_keeps_order_when_first_batch_hits_full_queue() {
     let mut simulation = cluster_with_topic(1);
     let mut client = simulation.client(1);
     simulation.set_store_read_only(1, true);
-    let (mut filler, broker) = (WriteBatch::default(), simulation.server(1).broker.clone());
+    let mut filler = WriteBatch::default();
+    let broker = simulation.server(1).broker.clone();
     filler.require_version("absent", 1); // Fills the queue but is never appended.
     filler.push_append(&Append::new("filler", &[]), Bytes::from(vec![0; 1 << 20]));
     let queued: Vec<_> = (0..65).map(|_| broker.propose(filler.clone())).collect();
@@ -615,7 +620,8 @@ fn writes_are_invisible_between_apply_and_fsync() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     run_standalone(open_engine(dir), |brokers| async move {
-        let (broker, id) = (brokers.handle(0), Uuid::new_v4());
+        let broker = brokers.handle(0);
+        let id = Uuid::new_v4();
         let mut batch = WriteBatch::default();
         topics::push_upsert_command(
             &mut batch,
@@ -667,7 +673,8 @@ fn writes_are_invisible_between_apply_and_fsync() {
 fn background_jobs_do_not_hold_up_an_fsync() {
     let dir = tempfile::tempdir().unwrap();
     run_standalone(open_engine(dir.path()), |brokers| async move {
-        let (broker, mut batch) = (brokers.handle(0), WriteBatch::default());
+        let broker = brokers.handle(0);
+        let mut batch = WriteBatch::default();
         batch.push(&registers::set_register("r", b"value"));
         let start = block_broker_thread(broker);
         let _written = broker.propose(batch);
@@ -954,8 +961,8 @@ fn transaction_commits_after_one_of_its_topics_is_deleted() {
         let producer = brokers.request(txn_coordinator, init_producer("txn"), 5).await;
         for topic in ["deleted", "retained"] {
             let (times, body) = encode_records(&[(1, None, "v")]);
-            let (producer_fields, transactional) =
-                ((*producer.producer_id, producer.producer_epoch, 0), 0x10);
+            let producer_fields = (*producer.producer_id, producer.producer_epoch, 0);
+            let transactional = 0x10;
             let request = produce_request(
                 topic,
                 vec![(0, batch_from_body(producer_fields, 1, times, transactional, &body))],

@@ -66,7 +66,8 @@ fn prepare_brokers(
             .context("cannot reach the broker");
     };
     let mut start = |index: usize, dir: &Path| {
-        let (args, faults) = (&options.broker_args, &options.nemesis);
+        let args = &options.broker_args;
+        let faults = &options.nemesis;
         let seed = context.seed + index as u64;
         let mut machine = BrokerMachine::new(binary.clone(), args, dir, faults, seed)
             .context("cannot start the broker")?;

@@ -30,7 +30,8 @@ pub(crate) fn run(options: &TestArgs) -> Result<ExitReason> {
         context.dir.display(),
     ));
     let stderr = StderrSettings { log_dir: Some(context.dir.clone()), echo: options.log_stderr };
-    let (binary, args) = (options.bin.clone(), options.node_args.clone());
+    let binary = options.bin.clone();
+    let args = options.node_args.clone();
     let started_ms = run_dir::now_ms();
     let mut nodes = ProcessCluster::new(binary, args, settings.node_count, &stderr)
         .context("cannot prepare the nodes")?;

@@ -38,13 +38,15 @@ impl NodeProcess {
                 .stderr(Stdio::piped()),
         )?;
         let child = &mut group.child;
-        let (stdin, stdout, stderr) =
-            (child.stdin.take(), child.stdout.take(), child.stderr.take());
+        let stdin = child.stdin.take();
+        let stdout = child.stdout.take();
+        let stderr = child.stderr.take();
         let (Some(stdin), Some(stdout), Some(stderr)) = (stdin, stdout, stderr) else {
             return Err(io::Error::other("child process has no stdio pipes"));
         };
         let stdin = StdinBuffer::new(into_nonblocking(stdin)?);
-        let (stdout, stderr) = (Some(into_nonblocking(stdout)?), Some(into_nonblocking(stderr)?));
+        let stdout = Some(into_nonblocking(stdout)?);
+        let stderr = Some(into_nonblocking(stderr)?);
         Ok(Self { group, stdin, stdout, stderr, lines: LineSplitter::new(MAX_LINE_BYTES) })
     }
 }

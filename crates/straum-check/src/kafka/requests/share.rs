@@ -68,7 +68,8 @@ impl SessionRequest<'_> {
     /// Builds a `ShareFetch` request. One that renews locks must not fetch, and ignores `limits`.
     pub(in crate::kafka) fn fetch(&self, limits: FetchLimits) -> Request<SessionResponse> {
         let limits = if self.renews() { FetchLimits::default() } else { limits };
-        let (min_bytes, batch_size) = (limits.bytes.min(1), limits.records);
+        let min_bytes = limits.bytes.min(1);
+        let batch_size = limits.records;
         let head = write_member_fields(self.session).i32(limits.wait_ms).i32(min_bytes);
         let head = head.i32(limits.bytes).i32(limits.records).i32(batch_size);
         let body = self.write_acknowledgements(head.i8(limits.is_record_limit.into()));
@@ -104,7 +105,8 @@ impl SessionRequest<'_> {
 
 /// Writes acknowledgements of consecutive offsets: one type if all are equal, otherwise one each.
 fn write_range(writer: ByteWriter, range: &[(Offset, AcknowledgeType)]) -> ByteWriter {
-    let (first, last) = (range[0], range[range.len() - 1]);
+    let first = range[0];
+    let last = range[range.len() - 1];
     let types = if range.iter().all(|(_, kind)| *kind == first.1) { &range[..1] } else { range };
     let writer = writer.i64(first.0).i64(last.0);
     writer.compact_array(types, |writer, (_, kind)| writer.i8(*kind as i8)).empty_tags()
@@ -134,13 +136,17 @@ fn read_response(
     read_partition: fn(&mut ByteReader<'_>) -> Result<PartitionResponse, DecodeError>,
 ) -> Result<SessionResponse, DecodeError> {
     reader.skip_tags()?;
-    let (_throttle_ms, code, _lock_ms) = (reader.i32()?, read_error(reader)?, reader.i32()?);
+    let _throttle_ms = reader.i32()?;
+    let code = read_error(reader)?;
+    let _lock_ms = reader.i32()?;
     let topics = read_structs(reader, |reader| {
         let _topic: TopicId = reader.fixed_bytes()?;
         read_structs(reader, read_partition)
     })?;
     read_structs(reader, |reader| {
-        let (_node, _host, _port) = (reader.i32()?, reader.compact_bytes()?, reader.i32()?);
+        let _node = reader.i32()?;
+        let _host = reader.compact_bytes()?;
+        let _port = reader.i32()?;
         reader.compact_bytes().map(|_rack| ())
     })?;
     reader.skip_tags()?;
@@ -148,12 +154,14 @@ fn read_response(
 }
 
 fn read_fetched(reader: &mut ByteReader<'_>) -> Result<PartitionResponse, DecodeError> {
-    let (index, fetch_code) = (reader.i32()?, read_error(reader)?);
+    let index = reader.i32()?;
+    let fetch_code = read_error(reader)?;
     let acknowledge_code = read_error(reader)?;
     skip_current_leader(reader)?;
     let batches = reader.compact_bytes()?.to_vec();
     let acquired = read_structs(reader, |reader| {
-        let (first, last) = (reader.i64()?, reader.i64()?);
+        let first = reader.i64()?;
+        let last = reader.i64()?;
         if !(0..MAX_ACQUIRED_OFFSETS).contains(&last.saturating_sub(first)) {
             return Err(DecodeError(format!("invalid acquired range {first} to {last}")));
         }
@@ -163,13 +171,15 @@ fn read_fetched(reader: &mut ByteReader<'_>) -> Result<PartitionResponse, Decode
 }
 
 fn read_acknowledged(reader: &mut ByteReader<'_>) -> Result<PartitionResponse, DecodeError> {
-    let (index, acknowledge_code) = (reader.i32()?, read_error(reader)?);
+    let index = reader.i32()?;
+    let acknowledge_code = read_error(reader)?;
     skip_current_leader(reader)?;
     Ok(PartitionResponse { index, acknowledge_code, ..PartitionResponse::default() })
 }
 
 fn skip_current_leader(reader: &mut ByteReader<'_>) -> Result<(), DecodeError> {
-    let (_leader, _epoch) = (reader.i32()?, reader.i32()?);
+    let _leader = reader.i32()?;
+    let _epoch = reader.i32()?;
     reader.skip_tags()
 }
 
@@ -202,9 +212,12 @@ pub(in crate::kafka) fn describe_lag(
 fn read_group_lag(reader: &mut ByteReader<'_>) -> Result<LagResponse, DecodeError> {
     reader.compact_bytes()?;
     let topics = read_structs(reader, |reader| {
-        let (_name, _id): (_, TopicId) = (reader.compact_bytes()?, reader.fixed_bytes()?);
+        let _name = reader.compact_bytes()?;
+        let _id: TopicId = reader.fixed_bytes()?;
         read_structs(reader, |reader| {
-            let (index, _start_offset, _epoch) = (reader.i32()?, reader.i64()?, reader.i32()?);
+            let index = reader.i32()?;
+            let _start_offset = reader.i64()?;
+            let _epoch = reader.i32()?;
             let lag = reader.i64()?;
             Ok((read_error(reader)?, (index, lag)))
         })

@@ -30,7 +30,9 @@ pub(in crate::kafka) fn create_partitions(
     let body = ByteWriter::default().array([name], |w, name| w.string(name).i32(count).i32(-1));
     build_request(CREATE_PARTITIONS, body.i32(timeout_ms).i8(0), |reader| {
         read_single_result(reader, |reader| {
-            let (_name, code, _message) = (reader.string()?, reader.i16()?, reader.string()?);
+            let _name = reader.string()?;
+            let code = reader.i16()?;
+            let _message = reader.string()?;
             Ok(code)
         })
     })
@@ -77,7 +79,9 @@ pub(in crate::kafka) fn describe_configs(
             let code = read_resource_error_code(reader)?;
             let configs = reader.array(|reader| {
                 let config = (reader.string()?, reader.string()?);
-                let (_read_only, source, _sensitive) = (reader.i8()?, reader.i8()?, reader.i8()?);
+                let _read_only = reader.i8()?;
+                let source = reader.i8()?;
+                let _sensitive = reader.i8()?;
                 let _synonyms = reader.array(|r| Ok((r.string()?, r.string()?, r.i8()?)))?;
                 Ok((source == DYNAMIC_TOPIC_CONFIG).then_some(config))
             })?;
@@ -103,7 +107,8 @@ pub(in crate::kafka) fn alter_client_quotas(
     });
     build_request((49, 0), body.i8(0), |reader| {
         read_single_result(reader, |reader| {
-            let (code, _message) = (reader.i16()?, reader.string()?);
+            let code = reader.i16()?;
+            let _message = reader.string()?;
             let _entity = reader.array(|r| Ok((r.string()?, r.string()?)))?;
             Ok(code)
         })
@@ -122,8 +127,10 @@ fn read_single_result<T>(
 }
 
 fn read_resource_error_code(reader: &mut ByteReader<'_>) -> Result<ErrorCode, DecodeError> {
-    let (code, _message) = (reader.i16()?, reader.string()?);
-    let (_type, _name) = (reader.i8()?, reader.string()?);
+    let code = reader.i16()?;
+    let _message = reader.string()?;
+    let _type = reader.i8()?;
+    let _name = reader.string()?;
     Ok(code)
 }
 

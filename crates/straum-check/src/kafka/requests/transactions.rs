@@ -139,7 +139,8 @@ pub(in crate::kafka) fn end_txn(
         .i16(epoch);
     build_request((26, 5), body.i8(commit.into()).empty_tags(), |reader| {
         reader.skip_tags()?;
-        let (code, next) = (read_error_code(reader)?, (reader.i64()?, reader.i16()?));
+        let code = read_error_code(reader)?;
+        let next = (reader.i64()?, reader.i16()?);
         reader.skip_tags()?;
         Ok((code, Some(next)))
     })

@@ -173,7 +173,8 @@ impl<'r> ShareConsumer<'r> {
     /// Decides on the held records and records the invocations. Returns the request, and the
     /// operation of each partition that has acknowledgements.
     fn begin_acknowledgements(&mut self) -> (SessionRequest<'r>, Vec<(i32, usize)>) {
-        let (mut partitions, mut operations) = (Vec::new(), Vec::new());
+        let mut partitions = Vec::new();
+        let mut operations = Vec::new();
         for key in self.keys.clone() {
             let (_, partition) = self.run.topics.partition(key);
             let offsets = if self.epoch == OPEN_EPOCH { Vec::new() } else { self.decide(key) };
@@ -184,7 +185,8 @@ impl<'r> ShareConsumer<'r> {
             }
             partitions.push((partition, offsets));
         }
-        let (group, member) = (&self.group.name, self.member);
+        let group = &self.group.name;
+        let member = self.member;
         let session = MemberIdentity { group, member, epoch: self.epoch };
         (SessionRequest { session, topic: self.group.topic_id, partitions }, operations)
     }

@@ -30,8 +30,8 @@ fn render_bars(plot: &Plot<'_>, lags: &[Option<f64>]) -> String {
     for (index, lag) in lags.iter().enumerate() {
         if let Some(lag) = lag.filter(|lag| *lag > 0.0) {
             let (from, to) = plot.bucket_x_range(index, lags.len());
-            let (width, height) =
-                ((to - from - 0.4).max(0.4), (BOTTOM - plot.value_to_y(lag)).max(1.0));
+            let width = (to - from - 0.4).max(0.4);
+            let height = (BOTTOM - plot.value_to_y(lag)).max(1.0);
             let _ = write!(path, "M{from:.1} {BOTTOM}v-{height:.1}h{width:.1}v{height:.1}z");
         }
     }
@@ -44,7 +44,8 @@ fn render_peak_marker(plot: &Plot<'_>, lags: &[Option<f64>]) -> String {
     let worst = points.max_by(|(_, a), (_, b)| a.total_cmp(b)).filter(|(_, lag)| *lag > 0.0);
     let Some((index, lag)) = worst else { return String::new() };
     let (from, to) = plot.bucket_x_range(index, lags.len());
-    let (x, y) = (f64::midpoint(from, to), plot.value_to_y(lag));
+    let x = f64::midpoint(from, to);
+    let y = plot.value_to_y(lag);
     let (anchor, shift) = if x > 300.0 { ("end", -8.0) } else { ("start", 8.0) };
     format!(
         "<circle class=\"dot\" cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"4\"/>\

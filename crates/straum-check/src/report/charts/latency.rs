@@ -20,7 +20,8 @@ pub(in crate::report) fn render_charts(run: &FinishedRun<'_>) -> String {
 }
 
 fn shared_log_scale<'a>(series: impl Iterator<Item = &'a LatencySeries>) -> Scale {
-    let (mut min, mut max) = (f64::INFINITY, 0.0_f64);
+    let mut min = f64::INFINITY;
+    let mut max = 0.0_f64;
     for latencies in series {
         let lows = latencies.p50_ms.iter().flatten();
         min = lows.copied().filter(|low| *low > 0.0).fold(min, f64::min);
@@ -41,7 +42,8 @@ fn render_chart(plot: &Plot<'_>, kind: OperationKind, latencies: &LatencySeries)
         name = kind.name()
     );
     let title = format!("Latency of {}", kind.name());
-    let (p50, p99) = (format!("p50 {}", kind.name()), format!("p99 {}", kind.name()));
+    let p50 = format!("p50 {}", kind.name());
+    let p99 = format!("p99 {}", kind.name());
     let legend_entries = [(p50.as_str(), "p50"), (p99.as_str(), "p99"), ("max", "max")];
     let svg = plot.render_svg(
         &format!("{title} over time, p50, p99 and maximum, logarithmic"),

@@ -19,7 +19,8 @@ fn poll_request(key: &str) -> Value {
 #[test]
 fn replies_match_in_memory_node() {
     let mut kv = FakeLinKv::default();
-    let (mut remote, mut memory) = (lin_kv_node(), NodeHarness::in_memory(&[]));
+    let mut remote = lin_kv_node();
+    let mut memory = NodeHarness::in_memory(&[]);
     for request in [
         poll_request("a"),
         send_request("a", 1),
@@ -61,13 +62,18 @@ fn concurrent_send_retries_after_cas_conflict() {
     for log in [None, Some(json!([[0, 10]]))] {
         let mut kv = FakeLinKv::default();
         kv.values.extend(log.map(|log| ("log a".to_owned(), log)));
-        let (mut n0, mut n1) = (lin_kv_node(), lin_kv_node());
+        let mut n0 = lin_kv_node();
+        let mut n1 = lin_kv_node();
         // Both read the same state.
-        let (read_0, read_1) = (n0.deliver(send_request("a", 1)), n1.deliver(send_request("a", 2)));
-        let (state_0, state_1) = (kv_reply(&mut kv, &read_0), kv_reply(&mut kv, &read_1));
-        let (cas_0, cas_1) = (n0.deliver_line(&state_0), n1.deliver_line(&state_1));
+        let read_0 = n0.deliver(send_request("a", 1));
+        let read_1 = n1.deliver(send_request("a", 2));
+        let state_0 = kv_reply(&mut kv, &read_0);
+        let state_1 = kv_reply(&mut kv, &read_1);
+        let cas_0 = n0.deliver_line(&state_0);
+        let cas_1 = n1.deliver_line(&state_1);
         // Then both write.
-        let (first, second) = (n0.relay_kv(&mut kv, cas_0), n1.relay_kv(&mut kv, cas_1));
+        let first = n0.relay_kv(&mut kv, cas_0);
+        let second = n1.relay_kv(&mut kv, cas_1);
 
         let first = parse_message(&first[0])["body"]["offset"].as_i64().unwrap();
         let second = parse_message(&second[0])["body"]["offset"].as_i64().unwrap();
@@ -82,10 +88,14 @@ fn concurrent_send_retries_after_cas_conflict() {
 fn higher_of_two_concurrent_commits_wins() {
     let commit = |offset: i64| json!({"type": "commit_offsets", "offsets": {"a": offset}});
     let mut kv = FakeLinKv::default();
-    let (mut n0, mut n1) = (lin_kv_node(), lin_kv_node());
-    let (read_0, read_1) = (n0.deliver(commit(5)), n1.deliver(commit(3)));
-    let (state_0, state_1) = (kv_reply(&mut kv, &read_0), kv_reply(&mut kv, &read_1));
-    let (cas_0, cas_1) = (n0.deliver_line(&state_0), n1.deliver_line(&state_1));
+    let mut n0 = lin_kv_node();
+    let mut n1 = lin_kv_node();
+    let read_0 = n0.deliver(commit(5));
+    let read_1 = n1.deliver(commit(3));
+    let state_0 = kv_reply(&mut kv, &read_0);
+    let state_1 = kv_reply(&mut kv, &read_1);
+    let cas_0 = n0.deliver_line(&state_0);
+    let cas_1 = n1.deliver_line(&state_1);
     n0.relay_kv(&mut kv, cas_0);
     let reply = n1.relay_kv(&mut kv, cas_1);
     assert_eq!(parse_message(&reply[0])["body"]["type"], "commit_offsets_ok");

@@ -60,7 +60,8 @@ impl HistoryParser {
     fn add_fault(&mut self, time: &str, group: Option<u32>) {
         let from_ns = self.now();
         let until_ns = Some(from_ns + parse_duration(time));
-        let (kind, detail) = ("kill".into(), "n0".into());
+        let kind = "kill".into();
+        let detail = "n0".into();
         self.history.faults.push(Fault { kind, detail, from_ns, until_ns, group });
     }
 
@@ -90,7 +91,8 @@ impl HistoryParser {
         let (group, generation) = member.split_once(':').unwrap_or((member, ""));
         let (process, node) = client.split_once('@').unwrap();
         let arrow = words.iter().position(|word| *word == "->").unwrap_or(words.len());
-        let (request, reply) = (&words[..arrow], words.get(arrow + 1..).unwrap_or(&["ok"]));
+        let request = &words[..arrow];
+        let reply = words.get(arrow + 1..).unwrap_or(&["ok"]);
         let invoked_ns = self.now();
         let (request, sequence) = match request {
             [request @ .., sequence] if sequence.starts_with('#') => (request, &sequence[1..]),

@@ -189,7 +189,8 @@ fn swap_offsets(history: &mut History, index: Index) -> Option<ExpectedAnomalies
     let (poll, key) = choose_response(history, index, 2)?;
     let response = response_mut(history, poll, key);
     let position = index.index(response.len() - 1);
-    let (first, second) = (response[position].clone(), response[position + 1].clone());
+    let first = response[position].clone();
+    let second = response[position + 1].clone();
     response[position].1 = second.1.clone();
     response[position + 1].1 = first.1.clone();
     let is_observable =
@@ -200,7 +201,8 @@ fn swap_offsets(history: &mut History, index: Index) -> Option<ExpectedAnomalies
 fn duplicate_message(history: &mut History, index: Index) -> Option<ExpectedAnomalies> {
     let (poll, key) = choose_response(history, index, 1)?;
     let response = response_mut(history, poll, key);
-    let (offset, message) = (response.last().unwrap().0 + 1, response[0].1.clone());
+    let offset = response.last().unwrap().0 + 1;
+    let message = response[0].1.clone();
     response.push((offset, message));
     Some(vec!["duplicate"])
 }

@@ -151,7 +151,8 @@ impl Model {
     /// Replaces a crashed client with a new process.
     fn replace_client(&mut self, client: usize) {
         let group = (client % 2 == 1).then_some(GROUP);
-        let (process, free_at) = (self.processes, self.clients[client].free_at);
+        let process = self.processes;
+        let free_at = self.clients[client].free_at;
         let node = process % 3;
         self.clients[client] = Client { process, node, group, free_at, ..Client::default() };
         self.processes += 1;
@@ -166,7 +167,9 @@ impl Model {
         let invoked_ns = client.free_at.max(self.now - step.before_ns);
         let completed_ns = self.now + step.after_ns;
         client.free_at = completed_ns + 1;
-        let (process, node, group) = (client.process, client.node, client.group);
+        let process = client.process;
+        let node = client.node;
+        let group = client.group;
         let (outcome, action) = match &step.request {
             Request::Send { key, gap } => self.send(step.delivery, *key, *gap),
             Request::Poll { limit } => self.poll(step.client, step.delivery, *limit),
@@ -244,7 +247,8 @@ impl Model {
         // Restarting from the beginning would also be correct, but group clients always resume.
         let from_beginning = from_beginning && client.group.is_none();
         if delivery != Delivery::Succeeded {
-            let (committed, positions) = (Vec::new(), Vec::new());
+            let committed = Vec::new();
+            let positions = Vec::new();
             return (
                 outcome(delivery),
                 Action::Assign { keys, from_beginning, committed, positions },

@@ -30,7 +30,8 @@ impl PendingWrite {
 
     fn into_sectors(self) -> Vec<Self> {
         let mut sectors = Vec::new();
-        let (mut pos, mut rest) = (self.pos, self.bytes.as_slice());
+        let mut pos = self.pos;
+        let mut rest = self.bytes.as_slice();
         while !rest.is_empty() {
             let sector_remaining = SECTOR_BYTES - pos % SECTOR_BYTES;
             let (sector, others) = rest.split_at(sector_remaining.min(rest.len()));
@@ -135,7 +136,8 @@ impl FileContent {
     }
 
     fn size_after_crash(&self, rng: &mut SplitMix64) -> usize {
-        let (durable, volatile) = (self.durable.len(), self.volatile.len());
+        let durable = self.durable.len();
+        let volatile = self.volatile.len();
         match rng.up_to(2) {
             0 => durable,
             1 => volatile,

@@ -143,7 +143,8 @@ fn replicas_share_one_entry_per_linger_period() {
         sim.advance_ms(25 + token * 7 % 13);
     }
     let rounds = usize::try_from(sim.now_ns / (100 * MILLISECOND_NS)).unwrap();
-    let (puts, gets) = (sim.count_sent(Packet::is_put), sim.count_sent(Packet::is_get));
+    let puts = sim.count_sent(Packet::is_put);
+    let gets = sim.count_sent(Packet::is_get);
     assert!(
         puts <= rounds && gets <= rounds / 10,
         "{puts} puts and {gets} gets in {rounds} rounds"

@@ -17,7 +17,9 @@ fn apply(state: &mut State, command: Command<'_>) -> Outcome {
 /// Applies `InitProducer` for a client that has restarted (`None`) or resumes with `expected`.
 fn init_producer(state: &mut State, expected: Option<ProducerEpoch>) -> Outcome {
     let observed = state.transaction("t").map(|current| (current.producer, current.number));
-    let (transactional_id, timeout_ms, new_producer_id) = ("t", 60_000, PRODUCER);
+    let transactional_id = "t";
+    let timeout_ms = 60_000;
+    let new_producer_id = PRODUCER;
     apply(
         state,
         Command::InitProducer { transactional_id, timeout_ms, new_producer_id, expected, observed },
@@ -66,8 +68,8 @@ fn state_after_transaction(last: Option<bool>, bumps_epoch: bool) -> State {
 #[test]
 fn end_without_open_transaction_is_retry_or_error() {
     use Outcome::{Fenced, NotInTransaction};
-    let (current, bumped) =
-        (producer_assigned_outcome(PRODUCER, 1), producer_assigned_outcome(PRODUCER, 2));
+    let current = producer_assigned_outcome(PRODUCER, 1);
+    let bumped = producer_assigned_outcome(PRODUCER, 2);
     // The expected outcomes of an abort and a commit, with the old epoch and with the new one.
     for (last, old_abort, new_abort, old_commit, new_commit) in [
         (Some(false), current, bumped, NotInTransaction, NotInTransaction),
@@ -177,7 +179,8 @@ fn append_overtaking_first_of_transaction_is_out_of_order() {
 #[test]
 fn delayed_end_retry_does_not_end_next_transaction() {
     let mut state = state_after_transaction(Some(true), false);
-    let (issuer, bumps_epoch) = (transactional_producer(0, 1), false);
+    let issuer = transactional_producer(0, 1);
+    let bumps_epoch = false;
     let end = TransactionEnd {
         issuer,
         is_commit: true,
@@ -245,7 +248,9 @@ fn last_staged_offset_wins_regardless_of_commit_order() {
             TransactionalProducer { transactional_id: ids[index], producer, transaction: 0 }
         };
         for index in [1, 0, 1] {
-            let (group, log, offset) = ("g", "k", 10 + index as u64);
+            let group = "g";
+            let log = "k";
+            let offset = 10 + index as u64;
             let staged =
                 Command::StageOffset { issuer: issuer(index), group, log, offset, metadata: b"" };
             assert_eq!(apply(&mut state, staged), Outcome::Done);

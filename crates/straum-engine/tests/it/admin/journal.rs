@@ -117,7 +117,8 @@ impl BlockingObjectStore for MemoryBucket {
         location: ObjectLocation,
         next_part: &mut dyn FnMut() -> Result<Option<Vec<u8>>, ReadError>,
     ) -> Result<(), ReadError> {
-        let (mut bytes, file) = (Vec::new(), location.object_key());
+        let mut bytes = Vec::new();
+        let file = location.object_key();
         while let Some(part) = next_part()? {
             bytes.extend(part);
         }
@@ -210,7 +211,8 @@ fn read_files(dir: &Path, prefix: &str, files: &mut Files) {
 impl Location {
     pub(super) fn new(is_bucket: bool, files: &Files) -> Self {
         if is_bucket {
-            let (objects, remaining_writes) = (Mutex::new(files.clone()), i64::MAX.into());
+            let objects = Mutex::new(files.clone());
+            let remaining_writes = i64::MAX.into();
             return Self::Bucket(Arc::new(MemoryBucket {
                 objects,
                 remaining_writes,
@@ -504,8 +506,10 @@ impl Journal {
     /// aborted transactions.
     pub(super) fn compact(&mut self, log: &str, pass: usize) {
         let (contents, Some(bounds)) = (self.contents(), self.engine().bounds(log)) else { return };
-        let (id, end) = (bounds.id, bounds.last_stable_offset);
-        let (prefix, mut next) = (&format!("{log}{COMPACTED_PREFIX}{pass}"), 0);
+        let id = bounds.id;
+        let end = bounds.last_stable_offset;
+        let prefix = &format!("{log}{COMPACTED_PREFIX}{pass}");
+        let mut next = 0;
         let mut commands = Vec::new();
         for key in contents.committed.iter().filter(|key| key.0 == log).chain([&(log.into(), end)])
         {
@@ -559,16 +563,19 @@ impl Journal {
     }
 
     pub(super) fn contents(&self) -> Contents {
-        let (engine, mut contents) = (self.engine(), Contents::default());
+        let engine = self.engine();
+        let mut contents = Contents::default();
         for log in engine.log_names().filter(|log| split_partition_log(log).is_some()) {
             let bounds = engine.bounds(log).unwrap();
             contents.starts.insert(log.into(), bounds.start_offset);
             contents.ends.insert(log.into(), bounds.next_offset);
-            let (mut from, mut is_complete) = (bounds.start_offset, true);
+            let mut from = bounds.start_offset;
+            let mut is_complete = true;
             while let Some(plan) = engine.read(log, from, 1 << 20, &mut ReadBudget::new(1 << 20, 0))
             {
                 let Ok(payloads) = plan.fetch() else {
-                    (from, is_complete) = (from + 1, false);
+                    from = from + 1;
+                    is_complete = false;
                     continue;
                 };
                 let first = payloads.iter().next().unwrap().offset;
@@ -707,13 +714,15 @@ impl Workload {
         for entry in 0..entries {
             let mut batch = WriteBatch::default();
             for index in 0..self.rng.u8(1..5) {
-                let (log, kind) = (&logs[self.rng.usize(..2)], self.rng.usize(..4));
+                let log = &logs[self.rng.usize(..2)];
+                let kind = self.rng.usize(..4);
                 let producer = match TRANSACTIONAL_IDS.get(kind) {
                     Some(id) => Some(journal.engine().transaction(id).unwrap().producer),
                     None => (kind == 2).then_some(ProducerEpoch { id: 3, epoch: 0 }),
                 };
                 if let Some(producer) = producer.filter(|_| kind < 2 && self.rng.u8(..3) == 0) {
-                    let (transactional_id, is_commit) = (TRANSACTIONAL_IDS[kind], self.rng.bool());
+                    let transactional_id = TRANSACTIONAL_IDS[kind];
+                    let is_commit = self.rng.bool();
                     batch.push(&Command::EndTransaction(TransactionEnd {
                         issuer: TransactionalProducer {
                             transactional_id,
@@ -790,7 +799,9 @@ impl Workload {
         };
         let mut appends = Vec::new();
         for index in 0..self.rng.u8(2..5) {
-            let (log, count, kind) = (self.random_log(), self.rng.u32(1..4), self.rng.usize(..4));
+            let log = self.random_log();
+            let count = self.rng.u32(1..4);
+            let kind = self.rng.usize(..4);
             let producer = match TRANSACTIONAL_IDS.get(kind) {
                 Some(id) => Some(journal.engine().transaction(id).unwrap().producer),
                 None => (kind == 2).then_some(ProducerEpoch { id: 3, epoch: 0 }),
@@ -809,7 +820,9 @@ impl Workload {
             appends.push((log, payload, count, sequence, (kind < 2).then_some(0)));
         }
         let commands = appends.iter().map(|(log, payload, count, producer, transaction)| {
-            let (count, producer, transaction) = (*count, *producer, *transaction);
+            let count = *count;
+            let producer = *producer;
+            let transaction = *transaction;
             Command::Append(Append {
                 count,
                 producer,

@@ -114,7 +114,8 @@ impl Model {
         }
         log.payloads.retain(|(offset, count, _)| offset + u64::from(*count) > end);
         log.payloads.splice(0..0, payloads);
-        let (start, old) = (log.start_offset, log.prefix.replace((prefix.into(), end)));
+        let start = log.start_offset;
+        let old = log.prefix.replace((prefix.into(), end));
         self.delete_prefix(old.filter(|(old, _)| old != prefix));
         self.logs.get_mut(prefix).unwrap().start_offset = start;
         Outcome::Done
@@ -229,7 +230,8 @@ impl Model {
             Command::Truncate { log, before } => match self.logs.get_mut(log) {
                 Some(log) => {
                     log.start_offset = before.clamp(log.start_offset, log.next_offset);
-                    let (start, prefix) = (log.start_offset, log.prefix.clone());
+                    let start = log.start_offset;
+                    let prefix = log.prefix.clone();
                     match prefix {
                         Some((prefix_name, end)) if start < end => {
                             self.logs.get_mut(&prefix_name).unwrap().start_offset = start;

@@ -363,7 +363,8 @@ impl Simulation {
                     self.schedule(500 * MS, node, unknown);
                 }
                 Effect::Get { location } => {
-                    let (delay_ns, requested_at_ns) = (self.random_latency_ns(), self.now_ns);
+                    let delay_ns = self.random_latency_ns();
+                    let requested_at_ns = self.now_ns;
                     self.schedule(delay_ns, node, NetworkEvent::Get { location, requested_at_ns });
                 }
                 Effect::SendMessage { peer, bytes } => {

@@ -134,7 +134,8 @@ impl Member {
         self.stats.borrow_mut().record_error(name);
         match error {
             RequestError::Disconnected => {
-                (self.connection, self.is_connected_to_coordinator) = (None, false);
+                self.connection = None;
+                self.is_connected_to_coordinator = false;
             }
             RequestError::Rejected(
                 NotCoordinator | CoordinatorNotAvailable | CoordinatorLoadInProgress,
@@ -143,7 +144,8 @@ impl Member {
                 self.generation = None;
             }
             RequestError::Rejected(UnknownMemberId) => {
-                (self.id, self.generation) = (StrBytes::default(), None);
+                self.id = StrBytes::default();
+                self.generation = None;
                 self.stats.borrow_mut().record_lost_session();
             }
             RequestError::Rejected(_) => {}

@@ -148,7 +148,8 @@ impl FetchResponseEncoder {
 
 /// Returns the size of a partition's batches in bytes, and the number of offsets that they span.
 fn measure_batches(partition: &PartitionFetchResult<LocatedPayloads>) -> (usize, u64) {
-    let (mut bytes, mut offsets) = (0, 0);
+    let mut bytes = 0;
+    let mut offsets = 0;
     let mut add = |size_bytes: usize, count: u32| {
         bytes += size_bytes;
         offsets += u64::from(count);

@@ -141,7 +141,8 @@ impl FetchSessionCache {
         context: &RequestContext,
         reserved: SessionSize,
     ) -> Result<Option<FetchSession>, ResponseError> {
-        let (id, epoch) = (request.session_id, request.session_epoch);
+        let id = request.session_id;
+        let epoch = request.session_epoch;
         if (id, epoch) == (NO_SESSION, FINAL_EPOCH) {
             return Ok(None);
         }
@@ -238,13 +239,14 @@ impl SessionState {
 impl FetchSession {
     /// Applies a request's changes to the session, and turns it into a request for all partitions.
     pub(super) fn expand(&mut self, request: &mut FetchRequest) {
-        let (changed, forgotten) =
-            (mem::take(&mut request.topics), mem::take(&mut request.forgotten_topics_data));
+        let changed = mem::take(&mut request.topics);
+        let forgotten = mem::take(&mut request.forgotten_topics_data);
         let topics = &mut self.state.topics;
         let key = |name: &TopicName, id: Uuid| (name.clone(), id);
         let mut positions: HashMap<_, _> =
             topics.iter().zip(0..).map(|(topic, at)| (key(&topic.name, topic.id), at)).collect();
-        let (mut updates, mut order) = (HashMap::default(), Vec::new());
+        let mut updates = HashMap::default();
+        let mut order = Vec::new();
         for FetchTopic { topic: name, topic_id: id, partitions, .. } in &changed {
             let position: usize = *positions.entry(key(name, *id)).or_insert_with(|| {
                 let name = TopicName(copy_str(name)); // A slice would keep the request in memory.

@@ -82,12 +82,14 @@ impl UnresolvedBatches {
         arrived_at: Instant,
     ) -> TrackedBatch {
         let ProducerSequence { id, epoch, first_sequence } = producer;
-        let (key, now) = (self.hasher.hash_one((id, epoch, topic, partition)), Instant::now());
+        let key = self.hasher.hash_one((id, epoch, topic, partition));
+        let now = Instant::now();
         let mut oldest = self.lock();
         let (sequence, since) = oldest.entry(key).or_insert((first_sequence, now));
         let follows_unresolved = *sequence < first_sequence && arrived_at < *since + RETRY_WINDOW;
         if !follows_unresolved {
-            (*sequence, *since) = (first_sequence, now);
+            *sequence = first_sequence;
+            *since = now;
         }
         TrackedBatch { key, first_sequence, follows_unresolved }
     }
@@ -101,7 +103,8 @@ impl UnresolvedBatches {
     /// Records that a batch failed with a retriable error. If it was pipelined behind one that has
     /// been appended since, it becomes the oldest only now.
     pub(super) fn mark_rejected(&self, batch: TrackedBatch) {
-        let (mut oldest, rejected) = (self.lock(), (batch.first_sequence, Instant::now()));
+        let mut oldest = self.lock();
+        let rejected = (batch.first_sequence, Instant::now());
         let entry = oldest.entry(batch.key).or_insert(rejected);
         *entry = rejected.min(*entry);
     }

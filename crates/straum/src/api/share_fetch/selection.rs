@@ -125,7 +125,8 @@ impl Selection {
         mut capacity: Capacity,
         allowance: Allowance,
     ) -> Self {
-        let (mut next_offset, mut reserved) = (share.next_offset(), Vec::new());
+        let mut next_offset = share.next_offset();
+        let mut reserved = Vec::new();
         for (offsets, transition) in proposed.iter().flat_map(|transitions| transitions.iter()) {
             // A range beyond the next offset followed a failed acquisition, and fails too.
             if offsets.contains(&next_offset) {
@@ -137,7 +138,8 @@ impl Selection {
             reserved.push(offsets);
         }
         reserved.sort_unstable_by_key(|offsets| offsets.start);
-        let (mut reserved, mut available) = (reserved.into_iter().peekable(), VecDeque::new());
+        let mut reserved = reserved.into_iter().peekable();
+        let mut available = VecDeque::new();
         for run in share.runs().filter(|run| run.state == RecordState::Available) {
             let Range { mut start, end } = run.offsets;
             while start < end && available.len() < MAX_RANGES {
@@ -182,7 +184,8 @@ impl Selection {
     ) -> Self {
         let mut aborted = AbortedBatchFilter::new(aborted);
         for stored in payloads {
-            let (is_aborted, end) = (aborted.is_aborted(&stored), next_offset(&stored));
+            let is_aborted = aborted.is_aborted(&stored);
+            let end = next_offset(&stored);
             let Some(next) = self.next_offset().filter(|_| !self.allowance.is_spent()) else {
                 break;
             };
@@ -252,7 +255,8 @@ impl Selection {
                 self.take(count, Transition::Acquire(deliveries));
                 self.capacity.take(count, deliveries);
                 self.allowance.records = if is_final { 0 } else { records.saturating_sub(count) };
-                (self.allowance.is_unused, has_acquired) = (false, true);
+                self.allowance.is_unused = false;
+                has_acquired = true;
             }
             if count == 0 || is_final {
                 self.available.clear();

@@ -287,9 +287,10 @@ impl ShareSessions {
         let held = partitions.into_iter().filter(|(_, partition)| partition.may_hold_locks);
         let held: Vec<_> = held.map(|(id, _)| id).collect();
         let writes = held.chunks(MAX_RELEASES_PER_WRITE).map(|partitions| {
-            let (session, partitions) = (Arc::clone(session), partitions.to_vec());
-            let (broker, releasing) =
-                (self.broker.clone(), Arc::clone(self.releasing.get(session.user_hash)));
+            let session = Arc::clone(session);
+            let partitions = partitions.to_vec();
+            let broker = self.broker.clone();
+            let releasing = Arc::clone(self.releasing.get(session.user_hash));
             let bytes = partitions.len() * (RELEASE_BYTES + session.key.group.len());
             let metrics = self.metrics.clone();
             async move {
@@ -383,7 +384,9 @@ impl ShareSession {
         partitions: &[PartitionId],
         is_evicted: bool,
     ) -> WriteBatch {
-        let (image, group, mut batch) = (broker.image(), &*self.key.group, WriteBatch::default());
+        let image = broker.image();
+        let group = &*self.key.group;
+        let mut batch = WriteBatch::default();
         image.require_group_configs(&mut batch, group);
         let mut rules = delivery_rules(&image.group_settings(group).share);
         if is_evicted {

@@ -42,10 +42,12 @@ pub(in crate::api) async fn initialize(
     call.server.limits.memory.check_may_wait()?; // The caller keeps its metadata meanwhile.
     // The request may have named only one of the partitions. The write is kept, proposed and journaled.
     // Jobs return the reservation with their results, because they outlive a closed connection.
-    let (count, memory) = (topic.logs.len(), call.scope.memory.account().empty_reservation());
+    let count = topic.logs.len();
+    let memory = call.scope.memory.account().empty_reservation();
     let write_bytes = (count * (group.len() + SEEK_BYTES)).min(MAX_WRITE_BATCH_BYTES);
     memory.grow((count * PARTITION_BYTES + 3 * write_bytes).min(memory.max_growth_bytes())).await?;
-    let (id, logs) = (group.clone(), Arc::clone(&topic.logs));
+    let id = group.clone();
+    let logs = Arc::clone(&topic.logs);
     // The write would change nothing, and a fetch would repeat it for each partition.
     if call.read_barrier().await?.topic_by_id(topic.id).is_none() {
         return Ok(Err(ResponseError::UnknownTopicId));
@@ -112,7 +114,8 @@ async fn write(
 ) -> Result<Result<(), ResponseError>, CloseConnection> {
     let mut error = WriteError::Conflict;
     for _ in 0..MAX_ATTEMPTS {
-        let (id, mut batch) = (group.clone(), seeks.clone());
+        let id = group.clone();
+        let mut batch = seeks.clone();
         let proposed = call.server.broker.propose_with(move |broker| {
             let Some((register, version)) = share_group_register(broker.engine(), &id) else {
                 return (WriteBatch::default(), None);
@@ -130,7 +133,8 @@ async fn write(
             }
         }
     }
-    let (group, topic) = (&group[..group.floor_char_boundary(200)], &*topic.name);
+    let group = &group[..group.floor_char_boundary(200)];
+    let topic = &*topic.name;
     tracing::warn!(group, topic, %error, "cannot store the start offsets of a share group");
     Ok(Err(ResponseError::KafkaStorageError))
 }

@@ -77,7 +77,8 @@ mod tests {
     /// Regression test for KAFKA-4529. A pass runs every 10 seconds and scans one more record.
     #[test]
     fn tombstone_lifetime_is_independent_of_pass_frequency() {
-        let (mut checkpoint, mut longest_ms) = (CleanerCheckpoint::default(), 0);
+        let mut checkpoint = CleanerCheckpoint::default();
+        let mut longest_ms = 0;
         for pass in 1..30_000 {
             let now_ms = 10_000 * pass;
             let before = checkpoint.tombstone_horizon(now_ms, DAY_MS);
@@ -95,7 +96,8 @@ mod tests {
     fn checkpoint_fits_size_limit_in_worst_case() {
         let mut checkpoint = CleanerCheckpoint::default();
         let start = u64::MAX / 2;
-        (checkpoint.first_tombstone, checkpoint.trailing_gap) = (Some(start), Some(start));
+        checkpoint.first_tombstone = Some(start);
+        checkpoint.trailing_gap = Some(start);
         for pass in 0..100 {
             checkpoint =
                 checkpoint.advance(start + pass, start + pass * 1_000, 8_000 + pass * 100_000);

@@ -125,7 +125,8 @@ impl KeyMap {
     /// # Errors
     /// Fails if the temporary file cannot be read.
     pub fn for_each_retained(mut self, mut retain: impl FnMut(u64)) -> io::Result<()> {
-        let (mut last, mut block) = (HashMap::new(), vec![0; BLOCK_BYTES]);
+        let mut last = HashMap::new();
+        let mut block = vec![0; BLOCK_BYTES];
         for HashBucket { buffered, spilled } in mem::take(&mut self.buckets) {
             for index in spilled {
                 let Some(file) = &self.file else { break };
@@ -164,7 +165,8 @@ mod tests {
 
     /// Adds 400,000 records with `count` distinct keys. Returns the number of spilled blocks.
     fn count_spilled_blocks(count: u64) -> u32 {
-        let (mut keys, mut retained) = (KeyMap::new(env::temp_dir()), Vec::new());
+        let mut keys = KeyMap::new(env::temp_dir());
+        let mut retained = Vec::new();
         for number in 0..400_000 {
             keys.insert(&(number % count).to_le_bytes(), number, number % 2 == 0).unwrap();
         }

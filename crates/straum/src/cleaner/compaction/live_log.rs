@@ -166,7 +166,8 @@ impl LiveLog {
             }
             sleep(remaining.min(MAX_SLEEP)); // The rate limit may change meanwhile.
         }
-        (self.unthrottled_bytes, self.throttled_at) = (0, Instant::now());
+        self.unthrottled_bytes = 0;
+        self.throttled_at = Instant::now();
         Ok(())
     }
 
@@ -177,7 +178,8 @@ impl LiveLog {
     /// Appends batches to the prefix, and waits until they are durable.
     fn append_batches(&mut self, batches: Vec<CompactedBatch>) -> io::Result<()> {
         self.disk_space.check()?;
-        let (mut batch, mut expected) = (WriteBatch::default(), Vec::new());
+        let mut batch = WriteBatch::default();
+        let mut expected = Vec::new();
         batch.set_diskless(true); // No producer waits for a compacted prefix.
         for CompactedBatch { bytes, count, time_ms } in batches {
             let append =
@@ -204,7 +206,8 @@ impl LiveLog {
         let checkpoint =
             CleanerCheckpoint { first_tombstone, trailing_gap, ..self.checkpoint.clone() };
         loop {
-            let (target, planned) = (self.target.clone(), self.configs);
+            let target = self.target.clone();
+            let planned = self.configs;
             let (mut batch, id, now_ms) = self.read_broker_state(move |broker| {
                 let id = broker
                     .engine()
@@ -281,7 +284,8 @@ impl CompactableLog for LiveLog {
         let max_bytes = if self.is_clustered { OBJECT_APPEND_BYTES } else { APPEND_BYTES };
         let mut batches = batches.into_iter().peekable();
         while batches.peek().is_some() {
-            let (mut group, mut bytes) = (Vec::new(), 0);
+            let mut group = Vec::new();
+            let mut bytes = 0;
             while let Some(batch) =
                 batches.next_if(|batch| group.is_empty() || bytes + batch.bytes.len() <= max_bytes)
             {

@@ -139,7 +139,8 @@ fn scan_keys(
     plan: &PassPlan,
 ) -> io::Result<(KeyScanResult, Vec<ReadPosition>)> {
     let mut scanner = KeyScanner::new(plan.temp_dir.clone(), plan.tombstone_horizon);
-    let (mut positions, mut next) = (Vec::new(), 0);
+    let mut positions = Vec::new();
+    let mut next = 0;
     while next < plan.end
         && let Some(LogSlice { mut records, aborted }) = log.read(next)?
     {
@@ -164,7 +165,8 @@ fn read_between(
     from: Offset,
     to: Offset,
 ) -> io::Result<Vec<Payloads>> {
-    let (mut slices, mut next) = (Vec::new(), from);
+    let mut slices = Vec::new();
+    let mut next = from;
     while next < to
         && let Some(LogSlice { mut records, .. }) = log.read(next)?
     {

@@ -76,7 +76,8 @@ impl BatchRewriter {
     /// batch only about [`RETENTION_DIVISOR`] times.
     fn delays_expiry(&self, first_ms: u64, later_ms: u64) -> bool {
         let Some(times) = &self.retained_times else { return false };
-        let (oldest_ms, now_ms) = (*times.start(), *times.end());
+        let oldest_ms = *times.start();
+        let now_ms = *times.end();
         if first_ms < oldest_ms {
             return later_ms >= oldest_ms;
         }

@@ -79,7 +79,8 @@ impl KeyScanner {
     /// Fails if the temporary file cannot be written.
     pub fn scan_batch(&mut self, payload: &Payload<'_>, is_aborted: bool) -> io::Result<()> {
         let (header, count) = header_and_count(payload);
-        let (mut number, end) = (self.next_number, self.next_number + count);
+        let mut number = self.next_number;
+        let end = self.next_number + count;
         if is_aborted {
             self.next_number = end;
             return Ok(());

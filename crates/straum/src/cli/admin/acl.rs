@@ -215,7 +215,8 @@ impl Selection {
                 for (host, &operation) in
                     hosts.iter().flat_map(|host| operations.iter().map(move |it| (host, it)))
                 {
-                    let (principal, host) = (principal.clone(), host.clone());
+                    let principal = principal.clone();
+                    let host = host.clone();
                     let entry = AccessControlEntry { principal, host, operation, permission };
                     bindings.push(AclBinding { resources: resources.clone(), entry });
                 }
@@ -310,7 +311,8 @@ async fn delete(
             "no ACL binding matches exactly; see `straum acl list`".into(),
         ));
     }
-    let ((json, table), number) = (render(&bindings), count(bindings.len(), "ACL binding"));
+    let (json, table) = render(&bindings);
+    let number = count(bindings.len(), "ACL binding");
     confirmation.ask(&table, &format!("Delete {number}?"))?;
     client.delete_acls(&bindings).await?;
     let mut report = Table::default();

@@ -117,7 +117,8 @@ async fn show_configs(
 }
 
 async fn status(client: &Client, output: &mut Output) -> Result {
-    let (cluster, topics) = (client.describe_cluster().await?, client.list_topics().await?);
+    let cluster = client.describe_cluster().await?;
+    let topics = client.list_topics().await?;
     let placements = || topics.iter().flat_map(|topic| &topic.placements);
     let log_dirs = join_all(cluster.brokers.iter().map(|it| client.describe_log_dirs(it))).await;
 

@@ -187,7 +187,8 @@ impl Session<'_> {
     /// Prints records until the work is done. Outages are waited out, except that `--until-end`
     /// gives up after the timeout without progress.
     async fn consume(&mut self) -> Result {
-        let (mut refresh_at, mut progressed_at) = (Instant::now(), Instant::now());
+        let mut refresh_at = Instant::now();
+        let mut progressed_at = Instant::now();
         while self.remaining > 0 {
             let step = if Instant::now() >= refresh_at {
                 self.refresh_assignment().await.map(|next| refresh_at = next)
@@ -247,7 +248,8 @@ impl Session<'_> {
             return Ok(Instant::now() + METADATA_INTERVAL);
         };
         membership.heartbeat().await?;
-        let (assignment, next_at) = (membership.assignment(), membership.next_heartbeat_at());
+        let assignment = membership.assignment();
+        let next_at = membership.next_heartbeat_at();
         if assignment.is_empty() {
             self.client.refresh_topic(self.topic).await?; // It may have been deleted.
         }

@@ -158,8 +158,8 @@ async fn list(client: &Client, output: &mut Output) -> Result {
     }
     let ids: Vec<_> = listed.iter().map(|group| group.id.clone()).collect();
     let mut described = client.describe_groups(&ids).await;
-    let (mut json, mut table) =
-        (Vec::new(), Table::new(["GROUP", "TYPE", "STATE", "MEMBERS", "LAG"]));
+    let mut json = Vec::new();
+    let mut table = Table::new(["GROUP", "TYPE", "STATE", "MEMBERS", "LAG"]);
     for ListedGroup { id, group_type, state } in listed {
         // A group that is not found has another type, or has just been deleted.
         let group =
@@ -273,7 +273,8 @@ fn require_empty(group: &Group) -> Result {
     if group.members.is_empty() {
         return Ok(());
     }
-    let (id, members) = (&group.id, count(group.members.len(), "active member"));
+    let id = &group.id;
+    let members = count(group.members.len(), "active member");
     Err(AdminError::Failed(format!(
         "group {id:?} has {members}; stop its consumers first. One that was killed remains a \
          member until its session times out"
@@ -323,8 +324,8 @@ impl ResetArgs {
             output.warn(&format!("offset {target} is out of range; using the nearest one"));
         }
 
-        let (mut json, mut table) =
-            (Vec::new(), Table::new(["TOPIC", "PARTITION", "OLD-OFFSET", "NEW-OFFSET"]));
+        let mut json = Vec::new();
+        let mut table = Table::new(["TOPIC", "PARTITION", "OLD-OFFSET", "NEW-OFFSET"]);
         for (key @ TopicPartition { topic, partition }, new) in &offsets {
             let old = committed.get(key);
             table.row(&[topic, partition, &or_none(old), new]);

@@ -231,7 +231,8 @@ mod tests {
 
     #[test]
     fn cells_can_neither_break_the_layout_nor_control_the_terminal() {
-        let (mut table, mut text) = (Table::new(["GROUP", "LAG"]), Vec::new());
+        let mut table = Table::new(["GROUP", "LAG"]);
+        let mut text = Vec::new();
         table.row(&[&"a\t\x1b[2J\n", &7]);
         table.write_to(&mut text).unwrap();
         assert_eq!(String::from_utf8(text).unwrap(), "GROUP           LAG\na\\t\\u{1b}[2J\\n  7\n");

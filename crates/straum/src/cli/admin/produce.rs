@@ -64,7 +64,8 @@ impl ProduceArgs {
             writeln!(io::stderr(), "Type one record per line. Press Ctrl-D to finish.")?;
         }
         let result = self.produce_lines(&mut producer).await;
-        let (topic, records) = (&self.topic, producer.acknowledged());
+        let topic = &self.topic;
+        let records = producer.acknowledged();
         result.map_err(|error| {
             error.with_note(format!("Acknowledged: {}", count(records, "record")))
         })?;

@@ -133,8 +133,8 @@ async fn delete(
     confirmation: Confirmation,
 ) -> Result {
     let existing = client.list_quotas().await?.into_iter().find(|quota| quota.entity == entity);
-    let (mut limits, owner) =
-        (existing.map(|quota| quota.limits).unwrap_or_default(), format_entity(&entity));
+    let mut limits = existing.map(|quota| quota.limits).unwrap_or_default();
+    let owner = format_entity(&entity);
     limits.retain(|name, _| names.is_empty() || names.contains(name));
     if limits.is_empty() {
         return Err(AdminError::NotFound(format!(

@@ -103,7 +103,8 @@ impl RecordFormat {
         if let Some(data) = self.decode(output, bytes) {
             return write!(out, r#"{{"schema_id":{id},"data":{data}}}"#);
         }
-        let (text, base64) = (readable_text(bytes), STANDARD.encode(bytes));
+        let text = readable_text(bytes);
+        let base64 = STANDARD.encode(bytes);
         write!(out, "{}", json!({ "schema_id": id, "text": text, "base64": base64 }))
     }
 
@@ -128,7 +129,8 @@ impl RecordFormat {
             return out.write_all(bytes);
         }
         for chunk in bytes.utf8_chunks() {
-            let (text, rest) = (escape(chunk.valid(), &['\n', '\t']), chunk.invalid());
+            let text = escape(chunk.valid(), &['\n', '\t']);
+            let rest = chunk.invalid();
             write!(out, "{text}{}", rest.escape_ascii())?;
         }
         Ok(())

@@ -109,7 +109,8 @@ mod tests {
             ("cleanup.policy", "compact", Some("compact,delete"), true),
             ("cleanup.policy", "compact,delete", Some("compact"), false),
         ] {
-            let (value, source) = (Some(old.to_owned()), ConfigSource::Topic);
+            let value = Some(old.to_owned());
+            let source = ConfigSource::Topic;
             let config = Config { name: name.into(), value, source, is_read_only: false };
             assert_eq!(retains_less(&config, new), expected, "{name}: {old} to {new:?}");
         }

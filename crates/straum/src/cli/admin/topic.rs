@@ -131,9 +131,11 @@ impl Action for TopicAction {
 }
 
 async fn list(client: &Client, output: &Output) -> Result {
-    let (mut json, mut table) = (Vec::new(), Table::new(["TOPIC", "PARTITIONS", "REPLICAS"]));
+    let mut json = Vec::new();
+    let mut table = Table::new(["TOPIC", "PARTITIONS", "REPLICAS"]);
     for topic in client.list_topics().await? {
-        let (partitions, replicas) = (topic.placements.len(), topic.replication_factor());
+        let partitions = topic.placements.len();
+        let replicas = topic.replication_factor();
         table.row(&[&topic.name, &partitions, &replicas]);
         json.push(json!({
             "topic": topic.name,
@@ -156,10 +158,12 @@ async fn describe(client: &Client, output: &mut Output, name: &str, shows_all: b
 
     let mut rows =
         Table::new(["PARTITION", "LEADER", "REPLICAS", "ISR", "LOG-START", "LOG-END", "SIZE"]);
-    let (mut entries, mut total_bytes) = (Vec::new(), Some(0));
+    let mut entries = Vec::new();
+    let mut total_bytes = Some(0);
     let states = topic.placements.iter().zip(logs.into_values().zip(sizes.into_values()));
     for (index, (placement, (log, bytes))) in states.enumerate() {
-        let (log, bytes) = (output.or_fail(log), output.if_permitted(bytes));
+        let log = output.or_fail(log);
+        let bytes = output.if_permitted(bytes);
         let (start, end) = log.map(|log| (log.start, log.end)).unzip();
         total_bytes = total_bytes.zip(bytes).map(|(total, bytes)| bytes.saturating_add(total));
         rows.row(&[
@@ -206,7 +210,8 @@ async fn create(
     topics: impl Iterator<Item = NewTopic>,
     may_exist: bool,
 ) -> Result {
-    let (mut json, mut sentences) = (Vec::new(), Vec::new());
+    let mut json = Vec::new();
+    let mut sentences = Vec::new();
     for topic in topics {
         let name = &topic.name;
         match client.create_topic(&topic).await {

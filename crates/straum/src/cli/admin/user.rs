@@ -107,7 +107,8 @@ impl Action for UserAction {
 }
 
 async fn list(client: &Client, output: &Output) -> Result {
-    let (users, mut table) = (client.list_users().await?, Table::new(["USER", "MECHANISMS"]));
+    let users = client.list_users().await?;
+    let mut table = Table::new(["USER", "MECHANISMS"]);
     for user in &users {
         table.row(&[&user.name, &comma_separated(mechanism_names(user))]);
     }

@@ -24,7 +24,8 @@ fn format_range(range: &Range<u64>) -> String {
 /// Adds the fields that name a log to an object.
 fn with_log(mut object: Value, log: Option<&LogName>) -> Value {
     if let Some(LogName { topic, partition, hidden }) = log {
-        (object["topic"], object["partition"]) = (json!(topic), json!(partition));
+        object["topic"] = json!(topic);
+        object["partition"] = json!(partition);
         hidden.inspect(|hidden| object["hidden_log"] = json!(hidden));
     }
     object
@@ -195,7 +196,8 @@ impl<W: Write> Printer<W> {
             let object = json!({ "copied_bytes": copied_bytes, "size_bytes": size_bytes, "as_of_ms": time_ms });
             return writeln!(self.out, "{object}");
         }
-        let (copied, size) = (HumanBytes(copied_bytes), HumanBytes(size_bytes));
+        let copied = HumanBytes(copied_bytes);
+        let size = HumanBytes(size_bytes);
         writeln!(
             self.out,
             "Copied {copied} in {elapsed:.1?}. {to} is complete and holds {size} of records"
@@ -238,7 +240,8 @@ fn dump_item_json(item: &DumpItem<'_>) -> Value {
     let (kind, mut object) = match item {
         DumpItem::Segment { file, positions, size_bytes } => {
             let mut object = positions_json(positions);
-            (object["file"], object["size_bytes"]) = (json!(file), json!(size_bytes));
+            object["file"] = json!(file);
+            object["size_bytes"] = json!(size_bytes);
             ("segment", object)
         }
         DumpItem::Log { log, offsets, size_bytes } => {

@@ -60,8 +60,9 @@ impl ClassicGroup {
         if self.members.iter().any(|member| preferred(member).as_ref() != Some(&protocol)) {
             return None;
         }
-        (self.state, self.protocol, self.leader) =
-            (ClassicGroupState::Stable, protocol, copy_str(id));
+        self.state = ClassicGroupState::Stable;
+        self.protocol = protocol;
+        self.leader = copy_str(id);
         Some(self.rejoin_response(id, StrBytes::default(), version))
     }
 
@@ -77,7 +78,8 @@ impl ClassicGroup {
         now_ms: u64,
     ) -> Result<Members<S>, StaticApiError> {
         let is_consumer = *self.protocol_type == *CONSUMER_PROTOCOL_TYPE;
-        let (mut subscription_bytes, mut owned_bytes) = (0, 0);
+        let mut subscription_bytes = 0;
+        let mut owned_bytes = 0;
         let mut reason = "its members are not consumers, or have too many topics.";
         let migrate = |member: &ClassicMember| {
             let subscription = read_subscription(&member.info().protocols.first()?.metadata)?;

@@ -98,7 +98,8 @@ impl ConsumerGroup {
         if owned.encoded_bytes() > MAX_RESOLVED_BYTES {
             return Err(ResponseError::GroupMaxSizeReached);
         }
-        let (id, is_dynamic) = (info.id.clone(), request.group_instance_id.is_none());
+        let id = info.id.clone();
+        let is_dynamic = request.group_instance_id.is_none();
         if request.member_id.is_empty() && is_dynamic && version >= MEMBER_ID_REQUIRED_VERSION {
             let error = ResponseError::MemberIdRequired.code();
             return Ok(JoinGroupResponse::default().with_error_code(error).with_member_id(id));

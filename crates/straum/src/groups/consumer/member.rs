@@ -55,8 +55,9 @@ impl MemberState for ConsumerState {
 
     fn decode(value: &[u8], info: &MemberInfo, now_ms: u64) -> Option<Self> {
         let mut reader = Reader(value);
-        let (has_left_temporarily, epoch, previous_epoch) =
-            (reader.flag()?, reader.i32()?, reader.i32()?);
+        let has_left_temporarily = reader.flag()?;
+        let epoch = reader.i32()?;
+        let previous_epoch = reader.i32()?;
         let pending_revocation = reader.partitions()?;
         Some(Self {
             previous_epoch,
@@ -79,7 +80,8 @@ impl MemberState for ConsumerState {
 impl ConsumerState {
     /// Creates the state of a member whose target is what it has.
     pub(super) fn settled(epoch: i32, assigned: PartitionSet) -> Self {
-        let (target, status) = (assigned.without_epochs(), SubscriptionStatus::Planned);
+        let target = assigned.without_epochs();
+        let status = SubscriptionStatus::Planned;
         Self { epoch, assigned, target, has_target: true, status, ..Self::default() }
     }
 
@@ -121,10 +123,12 @@ impl ConsumerMember {
         let (kept, lost) = state.assigned.split(&state.target);
         state.assigned = kept;
         if !lost.is_empty() && may_own(&lost) {
-            (state.pending_revocation, state.revocation_deadline_ms) = (lost, Some(deadline_ms));
+            state.pending_revocation = lost;
+            state.revocation_deadline_ms = Some(deadline_ms);
             return true;
         }
-        (state.pending_revocation, state.revocation_deadline_ms) = (PartitionSet::default(), None);
+        state.pending_revocation = PartitionSet::default();
+        state.revocation_deadline_ms = None;
         let (_, missing) = state.target.split(&state.assigned);
         let (withheld, free) = missing.split(held_by_others);
         let old_bytes = state.memory_bytes();

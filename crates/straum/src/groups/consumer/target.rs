@@ -119,7 +119,8 @@ impl ConsumerGroup {
         let outcome = self.start_job(image).run_within(INLINE_WORK);
         let work = outcome.work.min(INLINE_WORK);
         if outcome.work > INLINE_WORK || matches!(outcome.plan, Err(TOO_MUCH_WORK)) {
-            (self.target.is_stale, self.target.phase) = (is_stale, Phase::Queued);
+            self.target.is_stale = is_stale;
+            self.target.phase = Phase::Queued;
         } else {
             self.finish_job(outcome, allowance, now_ms);
         }
@@ -152,7 +153,8 @@ impl ConsumerGroup {
             members.sort_by(|a, b| a.info().static_order().cmp(&b.info().static_order()));
         }
         let members = members.into_iter().map(|member| {
-            let (serial, status) = (member.serial, &mut member.state.status);
+            let serial = member.serial;
+            let status = &mut member.state.status;
             match status {
                 SubscriptionStatus::Rejected(_) => {
                     return Subscriber { serial, ..Subscriber::default() };
@@ -186,7 +188,8 @@ impl ConsumerGroup {
         now_ms: u64,
     ) {
         let Phase::Running { is_stale, is_restricted } = self.target.phase else { return };
-        (self.target.phase, self.target.last_work) = (Phase::Idle, work);
+        self.target.phase = Phase::Idle;
+        self.target.last_work = work;
         if work > INLINE_WORK {
             self.target.not_before_ms = now_ms + (PACE * work / WORK_PER_MS) as u64;
         }
@@ -196,7 +199,8 @@ impl ConsumerGroup {
         let mut had_new = false;
         for member in self.members.iter_mut() {
             if member.state.status == SubscriptionStatus::Planning {
-                (member.state.status, had_new) = (status, true);
+                member.state.status = status;
+                had_new = true;
             }
         }
         let target = &mut self.target;
@@ -244,12 +248,14 @@ impl ConsumerGroup {
         for member in self.members.iter_mut() {
             let target = plan.targets.remove(&member.serial).unwrap_or_default();
             if target != member.state.target {
-                (member.state.target, member.state.has_target) = (target, false);
+                member.state.target = target;
+                member.state.has_target = false;
                 has_changed = true;
             }
         }
         self.epoch = self.epoch.max(1) + i32::from(has_changed); // As in Kafka, the first is 2.
-        (self.target.topics, self.target.ranges) = (plan.topics, ranges);
+        self.target.topics = plan.topics;
+        self.target.ranges = ranges;
         self.target.member_count = member_count;
         self.target.topics_version = Some(plan.topics_version);
         Ok(())

@@ -162,7 +162,8 @@ impl<'a> Parser<'a> {
     }
 
     fn sequence(&mut self, depth: usize) -> Option<Hir> {
-        let (mut items, mut repeated_len) = (Vec::new(), 0);
+        let mut items = Vec::new();
+        let mut repeated_len = 0;
         while !self.rest.is_empty() && !self.rest.starts_with(['|', ')']) {
             if let Some((min, max)) = self.repetition() {
                 let is_valid = (min..=MAX_REPETITIONS).contains(&max.unwrap_or(min));
@@ -296,7 +297,8 @@ impl<'a> Parser<'a> {
 
     /// Parses what follows an opening bracket.
     fn bracketed_class(&mut self) -> Option<ClassUnicode> {
-        let (is_negated, mut ranges) = (self.skip("^"), Vec::new());
+        let is_negated = self.skip("^");
+        let mut ranges = Vec::new();
         loop {
             if self.rest.starts_with("[:") && self.rest[1..].contains(":]") {
                 let name = self.take_until(":]")?.strip_prefix("[:")?;

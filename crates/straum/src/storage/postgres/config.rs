@@ -101,7 +101,8 @@ impl fmt::Display for PostgresConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let user = self.get("user").map(|user| format!("{user}@")).unwrap_or_default();
         let hosts: Vec<_> = (0..self.hosts.len()).map(|index| self.host_name(index)).collect();
-        let (hosts, database) = (hosts.join(","), self.get("dbname").unwrap_or_default());
+        let hosts = hosts.join(",");
+        let database = self.get("dbname").unwrap_or_default();
         write!(f, "postgres://{user}{}/{database}", hosts.replace('/', "%2F"))?;
         self.get("schema").map_or(Ok(()), |schema| write!(f, "?schema={schema}"))
     }
@@ -252,7 +253,8 @@ impl PostgresConfig {
     /// Returns the settings for one host. The password file is read each time, so that a password
     /// can be rotated.
     pub(super) fn for_host(&self, index: usize) -> tokio_postgres::Config {
-        let ((host, port), mut client) = (&self.hosts[index], (*self.client).clone());
+        let (host, port) = &self.hosts[index];
+        let mut client = (*self.client).clone();
         client.host(host).port(*port);
         if host.starts_with('/') {
             client.ssl_mode(SslMode::Disable);
@@ -331,7 +333,8 @@ impl PostgresConfig {
 /// Searches a password file for a host, a port, a database and a user.
 fn find_password(file: &str, key: [&str; 4]) -> Option<String> {
     file.lines().filter(|line| !line.starts_with('#')).find_map(|line| {
-        let (mut fields, mut characters) = (vec![String::new()], line.chars());
+        let mut fields = vec![String::new()];
+        let mut characters = line.chars();
         while let Some(character) = characters.next() {
             match character {
                 ':' => fields.push(String::new()),

@@ -168,7 +168,8 @@ fn hint(error: &tokio_postgres::Error) -> &'static str {
     const CREDENTIALS: &str =
         "; check the user and the password in the URL, PGPASSWORD or ~/.pgpass, and pg_hba.conf";
     const DATABASE: &str = "; create the database, or correct its name in the URL";
-    let (code, text) = (error.code().map_or("", SqlState::code), describe(error));
+    let code = error.code().map_or("", SqlState::code);
+    let text = describe(error);
     match code {
         "42501" if !text.contains("for database") => {
             "; connect as the role that owns the schema, or make this role its owner"
@@ -442,7 +443,8 @@ impl Database {
         text: &str,
         values: Option<&Values<'_>>,
     ) -> Result<Vec<Row>, PostgresError> {
-        let (started_at, limit) = (Instant::now(), lane.timeout());
+        let started_at = Instant::now();
+        let limit = lane.timeout();
         let result = async {
             let locks = lane.connections().map(|index| Box::pin(self.connections[index].lock()));
             let locked = timeout(limit, select_all(locks)).await;
@@ -519,8 +521,10 @@ impl Database {
     /// hosts confirm that they lack the cluster too.
     async fn connect(&self, comment: &str) -> Result<Session, PostgresError> {
         let count = self.config.hosts.len();
-        let (first, mut errors) = (self.preferred_host.load(Ordering::Relaxed), Vec::new());
-        let (mut empty_primary, mut are_all_empty) = (None, true);
+        let first = self.preferred_host.load(Ordering::Relaxed);
+        let mut errors = Vec::new();
+        let mut empty_primary = None;
+        let mut are_all_empty = true;
         for host in (first..first + count).map(|host| host % count) {
             let connected = self.connect_to(host, comment).await;
             are_all_empty &= connected.as_ref().is_ok_and(|(_, role)| !role.has_cluster);
@@ -571,7 +575,8 @@ impl Database {
         let unconfirmed = self.unconfirmed.load(Ordering::Relaxed);
         let (client, mut connection) = self.config.for_host(host).connect(self.tls.clone()).await?;
         let mut messages = stream::poll_fn(move |context| connection.poll_message(context)).boxed();
-        let (prefix, schema) = (self.comment_prefix(), self.schema());
+        let prefix = self.comment_prefix();
+        let schema = self.schema();
         let values =
             [(&prefix as _, Type::TEXT), (&comment as _, Type::TEXT), (&schema as _, Type::TEXT)];
         let row = {
@@ -588,13 +593,15 @@ impl Database {
         if !row.try_get::<_, bool>(1)? {
             return Err(PostgresError::FsyncOff);
         }
-        let (mut has_cluster, mut has_other_cluster) = (row.try_get(4)?, false);
+        let mut has_cluster = row.try_get(4)?;
+        let mut has_other_cluster = false;
         if has_cluster && let Some(id) = self.cluster_id.get() {
             let statement = format!("SELECT id = $1 FROM \"{schema}\".cluster");
             let values = [(id as _, Type::TEXT)];
             let rows = complete(&mut messages, client.query_typed(&statement, &values)).await?;
             let is_same = rows.first().map(|row| row.try_get(0)).transpose()?;
-            (has_cluster, has_other_cluster) = (is_same == Some(true), is_same == Some(false));
+            has_cluster = is_same == Some(true);
+            has_other_cluster = is_same == Some(false);
         }
         let role = HostRole {
             is_primary: !row.try_get::<_, bool>(0)?,

@@ -191,7 +191,8 @@ impl JournalView {
     fn new(rows: &[Row], epoch: i64, applied: JournalEnd) -> Result<Self, PostgresError> {
         let diverged = |reason| Ok(Self::Uniform(EntryLookup::Diverged(reason)));
         let Some(row) = rows.first() else { return diverged("its cluster row was deleted".into()) };
-        let (first, last) = (row.try_get(2)?, row.try_get::<_, Option<_>>(3)?.unwrap_or(-1));
+        let first = row.try_get(2)?;
+        let last = row.try_get::<_, Option<_>>(3)?.unwrap_or(-1);
         let previous = to_bigint(applied.position) - 1;
         if let Some(reason) = row.try_get(1)? {
             return diverged(reason);
@@ -299,7 +300,8 @@ impl JournalStore for PostgresJournal {
             let ObjectLocation::Segment { first_position, generation } = snapshot else {
                 unreachable!("a snapshot is a segment")
             };
-            let (first, last) = (to_bigint(first_position), to_bigint(end.position) - 1);
+            let first = to_bigint(first_position);
+            let last = to_bigint(end.position) - 1;
             let numbers = [first, generation.into(), last, end.checksum.into(), self.epoch];
             let values: Vec<_> = numbers.iter().map(|number| (number as _, Type::INT8)).collect();
             while self.query_value(TRIM, &values).await? {}
@@ -314,8 +316,8 @@ impl JournalStore for PostgresJournal {
                 FROM straum.barrier(), straum.cluster";
             let pointer: Vec<i64> = self.query_value(statement, &[]).await?;
             let [position, generation] = pointer[..] else { return Ok(None) };
-            let (first_position, generation) =
-                (position.cast_unsigned(), generation.try_into().ok());
+            let first_position = position.cast_unsigned();
+            let generation = generation.try_into().ok();
             Ok(generation.map(|generation| ObjectLocation::Segment { first_position, generation }))
         })
     }
@@ -344,7 +346,8 @@ impl JournalStore for PostgresJournal {
                 SELECT CASE WHEN $1 < first_position THEN checksum IS NOT NULL -- not really trimmed
                     ELSE checksum IS DISTINCT FROM $2 END
                 FROM straum.barrier(), straum.cluster LEFT JOIN straum.journal ON position = $1";
-            let (last, checksum) = (to_bigint(end.position) - 1, i64::from(end.checksum));
+            let last = to_bigint(end.position) - 1;
+            let checksum = i64::from(end.checksum);
             self.query_value(statement, &[(&last, Type::INT8), (&checksum, Type::INT8)]).await
         })
     }
@@ -373,7 +376,8 @@ impl JournalStore for PostgresJournal {
     fn append_anchor(&self, position: Position, entry: Bytes) -> BoxFuture<'_, Result<bool>> {
         Box::pin(async move {
             let checksum = i64::from(entry_checksum(&entry, position).unwrap_or_default());
-            let (position, entry) = (to_bigint(position), &entry[..]);
+            let position = to_bigint(position);
+            let entry = &entry[..];
             let values = [
                 (&position as _, Type::INT8),
                 (&checksum as _, Type::INT8),

@@ -145,7 +145,8 @@ impl PostgresObjects {
 
     /// Reads as much of a range as the object has.
     async fn read(&self, path: &Path, range: Range<u64>) -> Result<(ObjectMeta, Bytes)> {
-        let (key, [start, end]) = (path.as_ref(), [range.start, range.end].map(to_bigint));
+        let key = path.as_ref();
+        let [start, end] = [range.start, range.end].map(to_bigint);
         let values = [(&key as _, Type::TEXT), (&start as _, Type::INT8), (&end as _, Type::INT8)];
         let mut rows = self.query(Lane::ReadObject, READ, &values).await?;
         if rows.is_empty() {
@@ -209,10 +210,13 @@ impl ObjectStore for PostgresObjects {
         } else {
             self.read(path, range.start..first_end).await?
         };
-        let (objects, path, end) = (self.clone(), path.clone(), range.end.min(meta.size));
+        let objects = self.clone();
+        let path = path.clone();
+        let end = range.end.min(meta.size);
         let starts = (first_end..end).step_by(lossless_cast(READ_BYTES));
         let rest = stream::iter(starts).then(move |start| {
-            let (objects, path) = (objects.clone(), path.clone());
+            let objects = objects.clone();
+            let path = path.clone();
             async move { Ok(objects.read(&path, start..end.min(start + READ_BYTES)).await?.1) }
         });
         Ok(GetResult {
@@ -275,7 +279,9 @@ struct Upload {
 #[async_trait]
 impl MultipartUpload for Upload {
     fn put_part(&mut self, part: PutPayload) -> UploadPart {
-        let (objects, id, start) = (self.objects.clone(), self.id, self.size_bytes);
+        let objects = self.objects.clone();
+        let id = self.id;
+        let start = self.size_bytes;
         self.size_bytes += part.content_length();
         let write = async move {
             let part = Bytes::from(part);
@@ -298,7 +304,8 @@ impl MultipartUpload for Upload {
         if self.size_bytes == 0 {
             self.put_part(PutPayload::default()).await?;
         }
-        let (key, size) = (self.path.as_ref(), to_bigint(self.size_bytes as u64));
+        let key = self.path.as_ref();
+        let size = to_bigint(self.size_bytes as u64);
         let values =
             [(&self.id as _, Type::INT8), (&key as _, Type::TEXT), (&size as _, Type::INT8)];
         let rows = loop {

@@ -50,7 +50,8 @@ impl Database {
                 first_position >= 0 OR (SELECT max(position) FROM straum.journal) IS DISTINCT FROM -1
             FROM straum.barrier(), straum.cluster";
         let row = only_row(self.query_any_host(Lane::ReadJournal, statement, &[]).await?)?;
-        let (id, bucket): (String, _) = (row.try_get(0)?, row.try_get(1)?);
+        let id: String = row.try_get(0)?;
+        let bucket = row.try_get(1)?;
         self.pin_cluster(&id).await?;
         Ok(Some(ClusterRow { id, bucket, epoch: row.try_get(2)?, has_entries: row.try_get(3)? }))
     }

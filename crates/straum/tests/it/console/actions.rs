@@ -17,7 +17,8 @@ use crate::transactions::TxnProducer;
 
 #[tokio::test]
 async fn topic_is_created_configured_grown_emptied_and_deleted() {
-    let (tab, topic) = (BrowserTab::open(&in_memory_server()).await, json!({ "topic": "t" }));
+    let tab = BrowserTab::open(&in_memory_server()).await;
+    let topic = json!({ "topic": "t" });
     let retention = async || {
         let configs = tab.call("topic", topic.clone()).await["configs"].take();
         let mut configs = configs.as_array().unwrap().iter();
@@ -43,7 +44,8 @@ async fn topic_is_created_configured_grown_emptied_and_deleted() {
 
 #[tokio::test]
 async fn action_that_a_browser_sends_again_runs_once() {
-    let (tab, topic) = (BrowserTab::open(&in_memory_server()).await, json!({ "topic": "t" }));
+    let tab = BrowserTab::open(&in_memory_server()).await;
+    let topic = json!({ "topic": "t" });
     tab.call("create-topic", json!({ "topic": "t", "partitions": 1, "configs": [] })).await;
     for (key, status) in [("a", 200), ("b", 200), ("a", 409)] {
         let tab = tab.with_header("Idempotency-Key", key);
@@ -67,7 +69,8 @@ async fn share_group_is_shown_with_its_problems_and_is_reset_and_deleted() {
         alter_config(client, (32, "g"), name, Some(value)).await;
     }
     join_and_acquire(client, "m").await;
-    let (tab, group) = (BrowserTab::open(&server).await, json!({ "group": "g" }));
+    let tab = BrowserTab::open(&server).await;
+    let group = json!({ "group": "g" });
     let listed = &tab.call("groups", json!({})).await["groups"][0];
     assert_eq!((&listed["lag"], &listed["share"]["full_count"]), (&json!(150), &json!(1)));
     assert!(listed["share"]["dead_letter_problem"].as_str().unwrap().contains("dlq.missing"));
@@ -98,7 +101,8 @@ async fn offsets_are_reset_as_planned_if_the_group_is_empty() {
     for n in 0..3 {
         client.produce("t", batch(NON_IDEMPOTENT, &[(1_000 * n, None, "v")])).await;
     }
-    let (tab, group) = (BrowserTab::open(&server).await, json!({ "group": "g" }));
+    let tab = BrowserTab::open(&server).await;
+    let group = json!({ "group": "g" });
     assert_eq!(tab.try_call("group", &group).await.0, 404);
     let skip = Value::Null; // At first there is no commit, and an aborted record comes first.
     for (to, lag) in [
@@ -191,7 +195,8 @@ async fn every_action_needs_its_permission() {
 async fn changed_password_ends_session_which_does_not_continue_anonymously() {
     let server = server_with_super_user(ADMIN, false);
     assert!(create_alice(&server).await);
-    let (mut tab, topic) = (BrowserTab::open(&server).await, json!({ "topic": "t" }));
+    let mut tab = BrowserTab::open(&server).await;
+    let topic = json!({ "topic": "t" });
     assert_eq!(tab.sign_in("secret ").await, "200");
     let change = alter_credentials_request(&[], &[("alice", 1, 4_096)]);
     let changed = Client::authenticated_as(&server, ADMIN).call(&change, 0).await;

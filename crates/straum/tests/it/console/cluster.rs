@@ -62,7 +62,8 @@ async fn fill_topic(client: &mut Client) -> usize {
 async fn any_broker_shows_the_sizes_groups_and_traffic_of_all() {
     run_scenario(async {
         let [a, b, mut c] = ClusteredBroker::start_cluster([None; 3], true).await;
-        let (tab, mut sampler) = (BrowserTab::open(&a.server).await, Sampler::new());
+        let tab = BrowserTab::open(&a.server).await;
+        let mut sampler = Sampler::new();
         let servers = [&a.server, &b.server, &c.server];
         sampler.sample(&servers).await;
         let batch_bytes = fill_topic(&mut c.client).await;
@@ -125,7 +126,8 @@ async fn super_user_of_another_broker_gains_nothing_through_this_console() {
                 BrokerOptions { acl_options, enforce_acls: true, ..BrokerOptions::default() };
             ClusteredBroker::start_with_options(store, None, true, None, options).await
         };
-        let (strict, _lenient) = (start(ADMIN).await, start("User:ANONYMOUS").await);
+        let strict = start(ADMIN).await;
+        let _lenient = start("User:ANONYMOUS").await;
         let tab = BrowserTab::open(&strict.server).await;
         let is_refused = |cluster: &Value| cluster["brokers"].to_string().contains("--super-user");
         poll(&tab, "cluster", json!({}), is_refused).await;

@@ -89,7 +89,8 @@ async fn calls_fail_instead_of_waiting_for_a_quota() {
     let server = in_memory_server();
     let value = "v".repeat(100_000);
     Client::new(&server).produce("t", batch(NON_IDEMPOTENT, &[(1, None, &value)])).await;
-    let (tab, query) = (BrowserTab::open(&server).await, json!({ "topic": "t" }));
+    let tab = BrowserTab::open(&server).await;
+    let query = json!({ "topic": "t" });
     let changes = json!([["consumer_byte_rate", 100], ["producer_byte_rate", 100]]);
     tab.call("alter-quota", json!({ "entity": { "user": "ANONYMOUS" }, "changes": changes })).await;
     let searches = async {
@@ -119,7 +120,8 @@ async fn throttled_connection_of_the_console_is_not_muted() {
 async fn search_is_not_consumption_and_its_text_is_limited() {
     let server = in_memory_server();
     Client::new(&server).produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
-    let (tab, topic) = (BrowserTab::open(&server).await, json!({ "topic": "t" }));
+    let tab = BrowserTab::open(&server).await;
+    let topic = json!({ "topic": "t" });
     let found = tab.search(topic.clone()).await;
     assert_eq!(message_texts(&found, "value"), ["v"]);
     assert_eq!(found["unvisited_count"], 0);
@@ -145,7 +147,8 @@ async fn client_that_has_not_signed_in_can_neither_send_nor_receive_much() {
         let head = format!(
             "POST /console/api/{endpoint} HTTP/1.0\r\n{headers}Content-Length: 99999\r\n\r\n"
         );
-        let (mut stream, mut start) = (TcpStream::connect(tab.address).await.unwrap(), [0; 12]);
+        let mut stream = TcpStream::connect(tab.address).await.unwrap();
+        let mut start = [0; 12];
         stream.write_all(head.as_bytes()).await.unwrap();
         timeout(Duration::from_secs(20), stream.read_exact(&mut start)).await.unwrap().unwrap();
         assert_eq!(&start[9..], status.as_bytes(), "{endpoint}");
@@ -169,7 +172,8 @@ async fn reset_checks_its_topic_and_partitions_first() {
 async fn requests_are_limited_in_their_elements_and_names_but_not_in_a_message() {
     let server = in_memory_server();
     Client::new(&server).create_topic("t", 1, &[]).await;
-    let (tab, long) = (BrowserTab::open(&server).await, "n".repeat(32_768));
+    let tab = BrowserTab::open(&server).await;
+    let long = "n".repeat(32_768);
     for (endpoint, request) in [
         ("create-acls", json!([{ "a": "\\", "x": vec![0; 100_000] }])),
         ("produce", json!({ "topic": "t", "headers": vec![["", ""]; 40_000] })),

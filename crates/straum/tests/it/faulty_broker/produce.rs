@@ -69,7 +69,8 @@ impl<'a> InterceptedProduce<'a> {
                 }
             }
         }
-        let (mut triggered, mut retried) = (BTreeSet::new(), BTreeSet::new());
+        let mut triggered = BTreeSet::new();
+        let mut retried = BTreeSet::new();
         let mut state = injector.state();
         for (key, batch) in &batches {
             if !state.record_batch(key, batch) {
@@ -162,8 +163,9 @@ impl<'a> InterceptedProduce<'a> {
         retain_partitions(&mut self.request, |key, records| {
             let Some(batch) = self.batches.get_mut(key) else { return true };
             let mut state = self.injector.state();
-            let (sequence, count, offset) =
-                (batch.base_sequence(), batch.record_count(), state.end_offset(key));
+            let sequence = batch.base_sequence();
+            let count = batch.record_count();
+            let offset = state.end_offset(key);
             let withheld = &mut state.producer_state(key, batch).withheld;
             if self.triggered.contains(key) {
                 withheld.push(WithheldBatch { sequence, count, offset });

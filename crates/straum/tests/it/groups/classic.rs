@@ -53,7 +53,8 @@ struct Member {
 
 impl Member {
     fn new(instance_id: Option<StrBytes>, next_ms: u64) -> Self {
-        let (id, owned) = (StrBytes::default(), BTreeSet::new());
+        let id = StrBytes::default();
+        let owned = BTreeSet::new();
         Self {
             id,
             instance_id,

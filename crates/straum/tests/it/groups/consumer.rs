@@ -124,7 +124,8 @@ impl Simulation {
             )
             .with_subscribed_topic_regex((member.epoch == 0).then(|| str_bytes("b+")))
             .with_topic_partitions(member.must_report_owned.then(|| owned.collect()));
-        let (groups, now) = (&mut self.broker.groups, now_at(self.now_ms));
+        let groups = &mut self.broker.groups;
+        let now = now_at(self.now_ms);
         let response = groups.consumer_heartbeat(&request, client_info(), &self.topics, now);
         self.broker.save();
         response
@@ -184,7 +185,9 @@ impl Simulation {
                         .contains(&error),
                     "{error:?} {reason}"
                 );
-                (member.epoch, member.must_report_owned, member.next_ms) = (0, true, now_ms + 10);
+                member.epoch = 0;
+                member.must_report_owned = true;
+                member.next_ms = now_ms + 10;
                 member.owned.clear();
                 member.assigned.clear();
             }

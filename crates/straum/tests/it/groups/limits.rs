@@ -36,7 +36,8 @@ struct Fixture {
 
 impl Fixture {
     fn new(memory_bytes: usize) -> Self {
-        let (coordinator, engine) = (GroupCoordinator::new(memory_bytes), Engine::in_memory());
+        let coordinator = GroupCoordinator::new(memory_bytes);
+        let engine = Engine::in_memory();
         let image = MetadataImage::load(&engine, AclOptions::default()).unwrap();
         let mut fixture = Self { coordinator, engine, image, now_ms: 0, host: "/10.0.0.1" };
         fixture.create_topics("orders", 1, 50);
@@ -51,7 +52,8 @@ impl Fixture {
 
     fn create_topics(&mut self, prefix: &str, count: usize, partitions: u32) {
         for name in (0..count).map(|number| format!("{prefix}{number}")) {
-            let (mut batch, configs) = (WriteBatch::default(), TopicConfigs::default());
+            let mut batch = WriteBatch::default();
+            let configs = TopicConfigs::default();
             topics::push_upsert_command(
                 &mut batch,
                 &name,
@@ -90,7 +92,8 @@ impl Fixture {
     /// Runs the timers and the background assignor after `delay_ms`. Returns the number of jobs.
     fn advance(&mut self, delay_ms: u64) -> usize {
         self.now_ms += delay_ms;
-        let (groups, now) = (self.coordinator.groups_mut(), now_at(self.now_ms));
+        let groups = self.coordinator.groups_mut();
+        let now = now_at(self.now_ms);
         groups.tick(&self.image, now);
         let mut jobs = 0;
         while let Some(job) = groups.start_job(&self.image) {
@@ -117,7 +120,8 @@ impl Fixture {
             .with_subscribed_topic_names((!is_pattern).then(|| vec![topic_name(pattern)]))
             .with_subscribed_topic_regex(is_pattern.then(|| str_bytes(pattern)))
             .with_topic_partitions(Some(Vec::new()));
-        let (client, now) = (self.client(), now_at(self.now_ms));
+        let client = self.client();
+        let now = now_at(self.now_ms);
         let groups = self.coordinator.groups_mut();
         groups.consumer_heartbeat(&request, client, &self.image, now).map_err(|(error, _)| error)
     }
@@ -132,7 +136,8 @@ impl Fixture {
 
     /// Takes the only member of a classic group through a rebalance.
     fn rebalance(&mut self, request: &JoinGroupRequest, assignment: &[u8]) -> JoinGroupResponse {
-        let (client, now) = (self.client(), now_at(self.now_ms));
+        let client = self.client();
+        let now = now_at(self.now_ms);
         let joined = self.coordinator.groups_mut().join(request, 3, client, &self.image, now);
         self.advance(200);
         let joined = joined.unwrap().try_recv().unwrap();
@@ -282,7 +287,8 @@ fn groups_keep_no_slice_of_a_request() {
         .with_rack_id(Some(text()))
         .with_subscribed_topic_names(Some(vec![text().into()]))
         .with_subscribed_topic_regex(Some(text()));
-    let (client, groups) = (fixture.client(), fixture.coordinator.groups_mut());
+    let client = fixture.client();
+    let groups = fixture.coordinator.groups_mut();
     groups.consumer_heartbeat(&heartbeat, client, &fixture.image, now_at(0)).unwrap();
     drop((request, heartbeat));
     assert!(frame.is_unique());
@@ -397,8 +403,9 @@ fn upgrade_needs_room_even_if_the_group_shrinks() {
         .with_instance_id(join.group_instance_id)
         .with_rebalance_timeout_ms(30_000)
         .with_subscribed_topic_names(Some(Vec::new()));
-    let (client, image, now) =
-        (fixture.client(), Arc::clone(&fixture.image), now_at(fixture.now_ms));
+    let client = fixture.client();
+    let image = Arc::clone(&fixture.image);
+    let now = now_at(fixture.now_ms);
     let rejected = fixture.groups().consumer_heartbeat(&request, client, &image, now).unwrap_err();
     assert_eq!(rejected, (GroupMaxSizeReached, "the upgraded group would exceed the memory limit"));
 }

@@ -32,7 +32,8 @@ fn simulate(seed: u64) {
     let classic = classic::Simulation::new(seed, &mut rng);
     let mut mixed = MixedSimulation { classic, consumer: consumer::Simulation::new(seed, 0) };
     mixed.consumer.put_topic("a", 7);
-    (mixed.classic.is_single_protocol, mixed.consumer.is_single_protocol) = (false, false);
+    mixed.classic.is_single_protocol = false;
+    mixed.consumer.is_single_protocol = false;
     std::mem::swap(&mut mixed.classic.topics, &mut mixed.consumer.topics);
     let mut now_ms = 0;
     for _ in 0..rng.usize(1..12) {

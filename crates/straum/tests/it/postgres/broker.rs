@@ -90,7 +90,9 @@ impl Drop for Broker {
 impl Broker {
     /// Starts a broker. `location` is a directory or a URL, and then any options.
     pub(super) fn spawn(location: &[&str], environment: &[(&str, &str)]) -> Self {
-        let (port, monitor_port, log) = (free_port(), free_port(), NamedTempFile::new().unwrap());
+        let port = free_port();
+        let monitor_port = free_port();
+        let log = NamedTempFile::new().unwrap();
         let kind = if location[0].contains("://") { "--store" } else { "--data-dir" };
         let mut command = straum();
         command.args(["serve", "--log-retention-ms=-1", kind]).args(location);
@@ -114,7 +116,8 @@ impl Broker {
             assert!(!broker.log().contains("broker is ready"), "the broker has started");
             broker.process.child.try_wait().unwrap()
         });
-        let (code, log) = (within(DEADLINE, "a rejection", code).await.code(), broker.log());
+        let code = within(DEADLINE, "a rejection", code).await.code();
+        let log = broker.log();
         let errors: Vec<_> = log.lines().skip_while(|line| !line.contains("ERROR")).collect();
         assert!(code == Some(3) && errors.len() == 1 && errors[0].contains(reason), "{log}");
     }
@@ -123,7 +126,8 @@ impl Broker {
     /// names an entry.
     pub(super) async fn assert_halts(&mut self) {
         let status = poll(async || self.process.child.try_wait().unwrap());
-        let (status, log) = (within(DEADLINE, "a halt", status).await, self.log());
+        let status = within(DEADLINE, "a halt", status).await;
+        let log = self.log();
         let entry = log
             .split_once("the cluster is stopped for repair because entry ")
             .map(|(_, rest)| rest);
@@ -236,7 +240,8 @@ impl Broker {
 
     /// Returns the values of a topic by offset, or `None` if a fetch fails.
     pub(super) async fn try_consume(&self, topic: &str) -> Option<BTreeMap<u64, String>> {
-        let (mut values, mut offset) = (BTreeMap::new(), 0);
+        let mut values = BTreeMap::new();
+        let mut offset = 0;
         loop {
             let response = self.call(&fetch_request(topic, &[0], offset), 11).await?;
             let partition = response.responses.first()?.partitions.first()?;
@@ -303,7 +308,8 @@ impl Broker {
         self.retry("a stable group", async || {
             let joined =
                 self.coordinate(GROUP, (&join, 3), |it| (it.error_code == 0).then_some(it)).await;
-            let (member, generation) = (joined.member_id, joined.generation_id);
+            let member = joined.member_id;
+            let generation = joined.generation_id;
             let assignment = SyncGroupRequestAssignment::default().with_member_id(member.clone());
             let sync = SyncGroupRequest::default().with_group_id(group_id("g"));
             let sync = sync.with_member_id(member.clone()).with_generation_id(generation);

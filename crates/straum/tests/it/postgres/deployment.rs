@@ -29,14 +29,16 @@ fn cluster_works_if_the_default_isolation_level_is_serializable() {
 #[test]
 fn verify_full_checks_the_issuer_and_the_host_name() {
     run(async {
-        let (mut server, authority) = (Server::primary().await, CertificateAuthority::new());
+        let mut server = Server::primary().await;
+        let authority = CertificateAuthority::new();
         let [certificate, key] = authority.issue_certificate("server");
         server.write("server.crt", &certificate);
         server.write("server.key", &key);
         server.write("trusted.crt", &authority.0.pem());
         server.write("other.crt", &CertificateAuthority::new().0.pem());
         server.sql("GRANT CREATE ON DATABASE postgres TO app").await;
-        let (base, dir) = (server.app_url(PASSWORD), server.dir.path().display().to_string());
+        let base = server.app_url(PASSWORD);
+        let dir = server.dir.path().display().to_string();
         let url = |host, root| {
             let base = base.replace("127.0.0.1", host);
             format!("{base}?sslmode=verify-full&channel_binding=require&sslrootcert={dir}/{root}")
@@ -58,7 +60,8 @@ fn verify_full_checks_the_issuer_and_the_host_name() {
 #[test]
 fn two_clusters_share_a_database_as_a_role_that_owns_only_their_schemas() {
     run(async {
-        let (server, mut brokers) = (Server::primary().await, Vec::new());
+        let server = Server::primary().await;
+        let mut brokers = Vec::new();
         for schema in ["one", "two"] {
             server.sql(&format!("CREATE SCHEMA {schema} AUTHORIZATION app")).await;
             let url = format!("{}?schema={schema}", server.app_url(PASSWORD));
@@ -107,7 +110,8 @@ fn connection_settings_come_from_variables_and_the_password_file() {
     run(async {
         let server = Server::primary().await;
         server.sql("CREATE SCHEMA straum AUTHORIZATION app").await;
-        let (port, home) = (server.port.to_string(), server.dir.path().to_str().unwrap());
+        let port = server.port.to_string();
+        let home = server.dir.path().to_str().unwrap();
         server
             .write(".pgpass", &format!("*:1:*:*:wrong\n127.0.0.1:{port}:postgres:app:{PASSWORD}"));
         let address = [("PGHOST", "127.0.0.1"), ("PGPORT", &port), ("PGDATABASE", "postgres")];
@@ -140,7 +144,8 @@ fn log_and_metrics_state_the_durability() {
 #[test]
 fn doctor_checks_a_database_and_creates_nothing() {
     run(async {
-        let (mut primary, bucket) = (Server::primary().await, TempDir::new().unwrap());
+        let mut primary = Server::primary().await;
+        let bucket = TempDir::new().unwrap();
         primary.sql("ALTER SYSTEM SET wal_level = logical").await;
         primary.crash();
         primary.start().await;
@@ -148,7 +153,8 @@ fn doctor_checks_a_database_and_creates_nothing() {
             let (code, output) = run_command(&[&["doctor"], location].concat());
             assert!(code == expected_code && output.contains(text), "{code}: {output}");
         };
-        let (url, standby) = (primary.url(), primary.standby().await);
+        let url = primary.url();
+        let standby = primary.standby().await;
         check(&[&url], 0, "! synchronous_standby_names is empty");
         check(&[&bucket_url(bucket.path()), "--journal", &url], 0, "read-after-write");
         check(&[&standby.url()], 1, "name the primary");
@@ -168,8 +174,10 @@ fn copy_moves_a_running_cluster_between_any_two_modes() {
     /// A directory (0), a bucket (1), a database (2), and both (3), with each ordered pair once.
     const MODES: [u8; 13] = [0, 1, 0, 2, 0, 3, 1, 2, 1, 3, 2, 3, 0];
     run(async {
-        let (server, dir) = (Server::primary().await, TempDir::new().unwrap());
-        let (mut source, mut expected) = (None::<(Vec<String>, Broker)>, None);
+        let server = Server::primary().await;
+        let dir = TempDir::new().unwrap();
+        let mut source = None::<(Vec<String>, Broker)>;
+        let mut expected = None;
         for (step, mode) in MODES.into_iter().enumerate() {
             let path = dir.path().join(step.to_string());
             let database = format!("{}?schema=step{step}", server.url());

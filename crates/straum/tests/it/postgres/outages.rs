@@ -148,13 +148,15 @@ fn silent_connections_are_replaced() {
 #[test]
 fn journal_is_bounded_while_the_bucket_is_down() {
     run(async {
-        let (server, bucket) = (Server::primary().await, TempDir::new().unwrap());
+        let server = Server::primary().await;
+        let bucket = TempDir::new().unwrap();
         let location = [&*bucket_url(bucket.path()), "--journal", &server.url()];
         let broker = Broker::start(&location).await;
         let obstacle = bucket.path().join("segment");
         fs::write(&obstacle, "").unwrap();
         broker.fill(60).await;
-        let (request, mut size_mib) = (produce_request("bulk", vec![(0, large_batch())]), 60);
+        let request = produce_request("bulk", vec![(0, large_batch())]);
+        let mut size_mib = 60;
         while broker.try_send(&request).await.unwrap().0 != KafkaStorageError.code() {
             size_mib += 1;
             assert!(size_mib < 80, "the journal is still growing");
@@ -174,7 +176,8 @@ fn journal_is_bounded_while_the_bucket_is_down() {
 #[test]
 fn pg_dump_blocks_neither_appends_nor_trims_and_space_is_reused_after_it() {
     run(async {
-        let (server, bucket) = (Server::primary().await, TempDir::new().unwrap());
+        let server = Server::primary().await;
+        let bucket = TempDir::new().unwrap();
         server.set("autovacuum_naptime", "1s").await;
         let broker = Broker::start(&[&bucket_url(bucket.path()), "--journal", &server.url()]).await;
         broker.fill(1).await;
@@ -185,11 +188,14 @@ fn pg_dump_blocks_neither_appends_nor_trims_and_space_is_reused_after_it() {
         let is_dumping = "EXISTS (SELECT FROM pg_stat_activity WHERE query LIKE 'COPY straum.j%')";
         server.wait_until(is_dumping).await;
 
-        let (started_at, length, mut medians) = (Instant::now(), fault_length(600), Vec::new());
+        let started_at = Instant::now();
+        let length = fault_length(600);
+        let mut medians = Vec::new();
         while medians.len() < 2 || started_at.elapsed() < length {
             let mut latencies = Vec::new();
             for _ in 0..101 {
-                let (request, sent_at) = (record("t", "v"), Instant::now());
+                let request = record("t", "v");
+                let sent_at = Instant::now();
                 broker.send(&request).await;
                 latencies.push(sent_at.elapsed());
             }
@@ -205,7 +211,8 @@ fn pg_dump_blocks_neither_appends_nor_trims_and_space_is_reused_after_it() {
         assert_eq!(server.sql(&format!("SELECT {is_dumping}")).await, "t");
 
         let size = "SELECT pg_total_relation_size('straum.journal')";
-        let (bloated, now) = (server.number(size).await, server.sql("SELECT now()").await);
+        let bloated = server.number(size).await;
+        let now = server.sql("SELECT now()").await;
         drop(dump);
         let is_vacuumed = format!(
             "n_dead_tup < 1000 AND last_autovacuum > '{now}' FROM pg_stat_all_tables

@@ -132,16 +132,19 @@ async fn read_turn(
 }
 
 async fn relay(client: TcpStream, state: watch::Sender<State>, edits: Edits) -> io::Result<()> {
-    let (target, generation) = (state.borrow().target, state.borrow().generation);
+    let target = state.borrow().target;
+    let generation = state.borrow().generation;
     let server = TcpStream::connect(("127.0.0.1", target)).await?;
     client.set_nodelay(true).and(server.set_nodelay(true))?;
-    let (mut client, mut server) = (BufReader::new(client), BufReader::new(server));
+    let mut client = BufReader::new(client);
+    let mut server = BufReader::new(server);
     let mut startup = read_body(&mut client).await?;
     if startup == SSL_REQUEST {
         client.write_all(b"N").await?;
         startup = read_body(&mut client).await?;
     }
-    let (mut request, mut fault) = (frame(&startup), None);
+    let mut request = frame(&startup);
+    let mut fault = None;
     loop {
         let held_from = match fault {
             Some(Fault::HoldRequest) => 0,

@@ -116,7 +116,8 @@ enum Interruption {
 
 /// Interrupts the commits that wait for the standby, at least twice and for at least `window`.
 async fn interrupt_commits(primary: &mut Server, interruption: Interruption, window: Duration) {
-    let (window, mut count) = (sleep(window), 0);
+    let window = sleep(window);
+    let mut count = 0;
     let interruptions = poll(async || {
         let function = match interruption {
             Interruption::Cancel => "pg_cancel_backend",
@@ -146,7 +147,8 @@ async fn lose_unconfirmed_commit(interruption: Interruption, edits: Edits) {
     primary.sql(UNSAFE_DEFAULTS).await;
     let proxy = Proxy::start(&primary, edits).await;
     let url = url(&[proxy.port, standby.port]);
-    let (writer, reader) = (Broker::start(&[&url]).await, Broker::start(&[&url]).await);
+    let writer = Broker::start(&[&url]).await;
+    let reader = Broker::start(&[&url]).await;
     writer.produce("before").await;
     standby.wait_for_entry("before").await;
 
@@ -188,7 +190,8 @@ async fn cancel_behind_pooler() {
 /// The old primary stays up without a standby, and one broker can at first reach no other server.
 async fn depose_primary(edits: Edits) {
     let (primary, standby) = Server::pair().await;
-    let (to_old, to_new) = (Proxy::start(&primary, edits).await, Proxy::start(&standby, &[]).await);
+    let to_old = Proxy::start(&primary, edits).await;
+    let to_new = Proxy::start(&standby, &[]).await;
     let stale = Broker::start(&[&url(&[to_old.port, to_new.port])]).await;
     to_new.route_to(None);
     stale.produce("before").await;
@@ -207,7 +210,8 @@ async fn depose_primary(edits: Edits) {
         let response = stale.call(&offset_fetch_request(), 7).await?;
         (response.topics.first()?.partitions.first()?.committed_offset == 1).then_some(())
     });
-    let (mut is_acknowledged, window) = (false, 2 * safety_window(edits));
+    let mut is_acknowledged = false;
+    let window = 2 * safety_window(edits);
     let produce = timeout(window, async {
         poll(async || stale.try_send(&request).await.filter(|(code, _)| *code == 0)).await;
         is_acknowledged = true;
@@ -302,7 +306,8 @@ async fn promote_lagging_standby(edits: Edits) {
     }
     assert_succeeds(&["storage", "repair", &url, "--accept-data-loss"]);
     assert_succeeds(&["storage", "verify", &url]);
-    let (first, second) = (Broker::start(&[&url]).await, Broker::start(&[&url]).await);
+    let first = Broker::start(&[&url]).await;
+    let second = Broker::start(&[&url]).await;
     first.produce("after").await;
     assert_eq!(second.consume_through("after").await, ["before", "after"]);
     second.commit_offset(1).await;

@@ -72,7 +72,8 @@ static TEMPLATE: LazyLock<PathBuf> = LazyLock::new(|| {
     let template = cache.join(version.replace(|it: char| !it.is_alphanumeric(), "-"));
     if !template.exists() {
         fs::create_dir_all(cache).unwrap();
-        let (dir, staged) = (TempDir::new().unwrap(), TempDir::new_in(cache).unwrap());
+        let dir = TempDir::new().unwrap();
+        let staged = TempDir::new_in(cache).unwrap();
         let options = ["-D.", "-Upostgres", "-EUTF8", "--no-sync", "--wal-segsize=4"];
         output(unprivileged(&program("initdb"), dir.path()).args(options));
         copy_contents(dir.path(), staged.path());
@@ -229,14 +230,16 @@ impl Server {
     }
 
     pub(super) async fn wait_until(&self, condition: &str) {
-        let (url, query) = (self.admin_url(), format!("SELECT {condition}"));
+        let url = self.admin_url();
+        let query = format!("SELECT {condition}");
         wait_for(condition, async || try_sql(&url, &query).await.is_ok_and(|it| it == "t")).await;
     }
 
     pub(super) async fn set(&self, name: &str, value: &str) {
         self.sql(&format!("ALTER SYSTEM SET {name} = '{value}'")).await;
         self.sql("SELECT pg_reload_conf()").await;
-        let (url, show) = (self.url(), format!("SHOW {name}"));
+        let url = self.url();
+        let show = format!("SHOW {name}");
         wait_for(name, async || try_sql(&url, &show).await.unwrap() == value).await;
     }
 
@@ -291,7 +294,8 @@ impl Pooler {
             report_skipped("a PgBouncer test: pgbouncer is not installed");
             return None;
         };
-        let (dir, port) = (TempDir::new().unwrap(), free_port());
+        let dir = TempDir::new().unwrap();
+        let port = free_port();
         let config = format!(
             "[databases]\npostgres = host=127.0.0.1 port={} user=straum\n[pgbouncer]\n\
              listen_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\nauth_type = any\n\

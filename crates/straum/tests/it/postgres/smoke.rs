@@ -21,7 +21,8 @@ fn cluster_works_with_only_a_database() {
 #[test]
 fn cluster_works_with_a_database_and_a_bucket() {
     run(async {
-        let (server, bucket) = (Server::primary().await, TempDir::new().unwrap());
+        let server = Server::primary().await;
+        let bucket = TempDir::new().unwrap();
         exercise(&[&bucket_url(bucket.path()), "--journal", &server.url()]).await;
     });
 }
@@ -34,7 +35,8 @@ fn databases_of_all_releases_are_served() {
 #[test]
 fn reinitialized_host_neither_splits_nor_halts_the_cluster() {
     run(async {
-        let (mut server, empty) = (Server::primary().await, Server::primary().await);
+        let mut server = Server::primary().await;
+        let empty = Server::primary().await;
         let first = Broker::start(&[&server.url()]).await;
         first.produce("before").await;
         server.crash();

@@ -40,7 +40,8 @@ fn ten_brokers_create_one_cluster_in_a_database() {
 #[test]
 fn ten_brokers_create_one_cluster_in_a_database_and_a_bucket() {
     run(async {
-        let (server, bucket) = (Server::primary().await, TempDir::new().unwrap());
+        let server = Server::primary().await;
+        let bucket = TempDir::new().unwrap();
         start_ten_at_once(&server, &[&bucket_url(bucket.path()), "--journal", &server.url()]).await;
     });
 }
@@ -134,7 +135,8 @@ fn broker_waits_for_a_promotion_if_all_of_several_hosts_are_standbys() {
 fn unusable_database_is_rejected_in_one_line_and_left_unchanged() {
     run(async {
         let server = Server::primary().await;
-        let (url, app) = (server.url(), server.app_url(PASSWORD));
+        let url = server.url();
+        let app = server.app_url(PASSWORD);
         Broker::start(&[&url]).await.produce("v").await;
         server.wait_until("count(*) = 0 FROM pg_stat_activity WHERE usename = 'straum'").await;
         let before = server.sql(FINGERPRINT).await;
@@ -167,7 +169,8 @@ fn unusable_database_is_rejected_in_one_line_and_left_unchanged() {
 #[test]
 fn bucket_and_database_that_do_not_belong_together_are_rejected() {
     run(async {
-        let (server, dir) = (Server::primary().await, TempDir::new().unwrap());
+        let server = Server::primary().await;
+        let dir = TempDir::new().unwrap();
         let buckets = ["paired", "second", "alone", "unused"].map(|name| dir.path().join(name));
         std::fs::create_dir(&buckets[3]).unwrap();
         let [paired, second, alone, unused] = buckets.map(|path| bucket_url(&path));

@@ -26,7 +26,8 @@ const DISKLESS: &[(&str, &str)] = &[("diskless.enable", "true")];
 
 /// Produces a value to each of the topics in one transaction, and commits or aborts it.
 pub(super) async fn transact(broker: &Broker, topics: &[&str], value: &str, is_commit: bool) {
-    let (key, init) = ((1, "x"), init_producer("x"));
+    let key = (1, "x");
+    let init = init_producer("x");
     let producer =
         broker.coordinate(key, (&init, 5), |it| (it.error_code == 0).then_some(it)).await;
     let (times, body) = encode_records(&[(1, None, value)]);
@@ -63,7 +64,8 @@ pub(super) async fn exercise(location: &[&str]) {
 #[test]
 fn diskless_records_bypass_the_database_and_their_uploads_delay_no_other_topic() {
     run(async {
-        let (server, bucket) = (Server::primary().await, TempDir::new().unwrap());
+        let server = Server::primary().await;
+        let bucket = TempDir::new().unwrap();
         let broker = Broker::start(&[&bucket_url(bucket.path()), "--journal", &server.url()]).await;
         broker.client().await.create_topic("d", 1, DISKLESS).await;
         let obstacle = bucket.path().join("data");
@@ -88,11 +90,13 @@ fn diskless_records_bypass_the_database_and_their_uploads_delay_no_other_topic()
 #[test]
 fn pipelined_records_keep_their_order_while_diskless_is_toggled() {
     run(async {
-        let (server, bucket) = (Server::primary().await, TempDir::new().unwrap());
+        let server = Server::primary().await;
+        let bucket = TempDir::new().unwrap();
         let location = [&*bucket_url(bucket.path()), "--journal", &server.url(), "--linger=500"];
         let broker = Broker::start(&location).await;
         broker.client().await.create_topic("t", 1, &[]).await;
-        let (mut producer, mut admin) = (broker.client().await, broker.client().await);
+        let mut producer = broker.client().await;
+        let mut admin = broker.client().await;
         let values: Vec<_> = (0..40).map(|index| format!("value {index:02}")).collect();
         for (round, values) in values.chunks(4).enumerate() {
             let toggle = set_config((TOPIC, "t"), "diskless.enable", ["true", "false"][round % 2]);

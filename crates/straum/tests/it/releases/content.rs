@@ -139,8 +139,8 @@ async fn check_configs(server: &ServerState, client: &mut Client) {
 
 async fn check_security(server: &Arc<ServerState>, client: &mut Client) {
     for mechanism in ScramMechanism::ALL {
-        let (alice, mut client) =
-            (ScramClient { mechanism, ..ALICE }, Client::unauthenticated(server));
+        let alice = ScramClient { mechanism, ..ALICE };
+        let mut client = Client::unauthenticated(server);
         assert_eq!(alice.authenticate(&mut client).await.error_code, 0);
     }
     let any = DescribeAclsRequest::default()
@@ -153,7 +153,8 @@ async fn check_security(server: &Arc<ServerState>, client: &mut Client) {
         .with_permission_type(1);
     let mut codes = BTreeSet::new();
     for pattern in client.call(&any, 3).await.resources {
-        let (resource, kind) = (pattern.resource_type, pattern.pattern_type);
+        let resource = pattern.resource_type;
+        let kind = pattern.pattern_type;
         codes.extend(
             pattern.acls.iter().map(|it| [resource, kind, it.operation, it.permission_type]),
         );

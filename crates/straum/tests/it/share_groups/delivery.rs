@@ -93,7 +93,8 @@ fn invalid_requests_change_nothing() {
 fn locks_last_as_long_as_the_session() {
     run_in_every_mode(|brokers| async move {
         let mut queue = Queue::create(brokers.servers(), 4).await;
-        let (mut a, mut b) = (queue.consumer(0, "a").await, queue.consumer(1, "b").await);
+        let mut a = queue.consumer(0, "a").await;
+        let mut b = queue.consumer(1, "b").await;
         assert_eq!(a.poll().await, [(0, 3, 1)]);
         // They survive reopening the session, forgetting the partition, and leaving the group.
         a.epoch = 0;
@@ -126,7 +127,8 @@ fn locks_last_as_long_as_the_session() {
 fn only_the_holder_can_acknowledge_a_record_and_only_once() {
     run_in_every_mode(|brokers| async move {
         let mut queue = Queue::create(brokers.servers(), 3).await;
-        let (mut a, mut b) = (queue.consumer(1, "a").await, queue.consumer(2, "b").await);
+        let mut a = queue.consumer(1, "a").await;
+        let mut b = queue.consumer(2, "b").await;
         assert_eq!(a.poll().await, [(0, 2, 1)]);
         queue.produce(1).await;
         assert_eq!(b.poll().await, [(3, 3, 1)]);
@@ -163,7 +165,8 @@ fn locks_expire_unless_renewed() {
         let mut queue = Queue::create(brokers.servers(), 2).await;
         queue.set(LOCK_DURATION, "10000").await;
         queue.start_maintenance();
-        let (mut a, mut b) = (queue.consumer(0, "a").await, queue.consumer(1, "b").await);
+        let mut a = queue.consumer(0, "a").await;
+        let mut b = queue.consumer(1, "b").await;
         assert_eq!(a.poll().await, [(0, 1, 1)]);
         let waiting = tokio::spawn(async move { (b.poll().await, b) });
         while !waiting.is_finished() {
@@ -272,7 +275,8 @@ fn transaction_markers_are_skipped_and_read_committed_gets_only_committed_record
         }
         producer.send(client, "t", "open").await;
 
-        let (mut a, mut b) = (queue.consumer(1, "a").await, queue.consumer(2, "b").await);
+        let mut a = queue.consumer(1, "a").await;
+        let mut b = queue.consumer(2, "b").await;
         b.group = "uncommitted".into();
         assert_eq!(b.try_poll().await, [(0, 0, 1), (2, 2, 1), (4, 4, 1)]);
         assert_eq!(a.poll().await, [(2, 2, 1)]);

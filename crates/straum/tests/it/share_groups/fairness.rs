@@ -36,7 +36,8 @@ fn partitions_take_turns_when_fetches_alternate_with_acknowledgements() {
             let request = produce_request("t", vec![(0, records.clone()), (1, records)]);
             queue.admin.call(&request, 9).await;
         }
-        let (mut a, mut counts) = (queue.consumer(0, "a").await, [0, 0]);
+        let mut a = queue.consumer(0, "a").await;
+        let mut counts = [0, 0];
         for _ in 0..6 {
             a.partition = 0;
             let mut request = a.fetch_request(&[]).with_max_records(1).with_max_wait_ms(30_000);
@@ -64,7 +65,8 @@ async fn partitions_take_turns_when_every_other_fetch_is_throttled() {
     let quota =
         alter_request(&[("client-id", Some("limited"))], &[("consumer_byte_rate", Some(1.0))]);
     queue.admin.call(&quota, 1).await;
-    let (mut a, mut counts) = (queue.consumer(0, "a").await, [0, 0]);
+    let mut a = queue.consumer(0, "a").await;
+    let mut counts = [0, 0];
     for number in 0..12 {
         let mut request = a.fetch_request(&[]).with_max_records(1).with_max_wait_ms(30_000);
         request.topics[0].partitions.push(FetchPartition::default().with_partition_index(1));
@@ -103,7 +105,8 @@ async fn partitions_take_turns_when_each_session_fetches_once() {
 #[tokio::test]
 async fn one_connection_cannot_take_all_sessions() {
     let mut queue = Queue::create(&[in_memory_server()], 1).await;
-    let (mut greedy, mut codes) = (queue.consumer(0, "a").await, Vec::new());
+    let mut greedy = queue.consumer(0, "a").await;
+    let mut codes = Vec::new();
     for member in 0..20 {
         let request = greedy.fetch_request(&[]).with_share_session_epoch(0).with_max_bytes(0);
         let request = request.with_member_id(Some(str_bytes(&member.to_string())));
@@ -185,12 +188,15 @@ async fn first_fetch_starts_every_topic_although_one_has_a_backlog() {
     for (group, started) in [("g", "t"), ("h", "u")] {
         queue.create_group(group).await;
         let id = |name| broker.image().topic(name).unwrap().id;
-        (a.group, a.epoch, a.topic_id) = (group.into(), 0, id(started));
+        a.group = group.into();
+        a.epoch = 0;
+        a.topic_id = id(started);
         let request = a.fetch_request(&[]).with_max_records(1);
         let response = a.client.call(&request, 1).await;
         assert_eq!(acquired(&response), [(0, 0, 1)]);
         assert_eq!(a.acknowledge(&[(0, 0, RELEASE)]).await, 0);
-        (a.epoch, a.topic_id) = (0, id("t"));
+        a.epoch = 0;
+        a.topic_id = id("t");
         let request = fetch_with_topic(&mut a, id("u"));
         a.client.call(&request, 1).await;
         let count = broker.read(move |broker| broker.engine().share_partitions(group).count());
@@ -220,7 +226,8 @@ async fn released_records_stop_taking_memory_when_they_are_deleted() {
     let mut a = queue.consumer(0, "a").await;
     assert_eq!(a.poll().await, [(0, 2, 1)]);
     assert_eq!(a.acknowledge(&[(0, 0, RELEASE), (1, 1, ACCEPT), (2, 2, RELEASE)]).await, 0);
-    let (broker, log) = (&queue.servers[0].broker, &partition_log_name(&queue.servers[0], "t"));
+    let broker = &queue.servers[0].broker;
+    let log = &partition_log_name(&queue.servers[0], "t");
     broker.propose(Command::Truncate { log, before: 2 }.into()).await.unwrap();
     queue.start_maintenance();
     let in_flight = || broker.read(|broker| broker.engine().state_size().in_flight_records);

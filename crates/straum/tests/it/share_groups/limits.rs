@@ -40,7 +40,8 @@ async fn renewal_takes_journal_space_in_proportion_to_its_work() {
     let dir = tempfile::tempdir().unwrap();
     let (server, _exit) = open_broker(dir.path(), 32 << 20);
     let mut queue = Queue::create(&[server], 400).await;
-    let (mut a, mut b) = (queue.consumer(0, "a").await, queue.consumer(0, "b").await);
+    let mut a = queue.consumer(0, "a").await;
+    let mut b = queue.consumer(0, "b").await;
     assert_eq!(a.poll().await, [(0, 399, 1)]);
     let releases: Vec<_> = (0..200).map(|half| (2 * half, 2 * half, RELEASE)).collect();
     assert_eq!(a.acknowledge(&releases).await, 0);
@@ -218,7 +219,8 @@ fn throttled_consumers_return_one_after_another() {
         queue.admin.call(&quota, 1).await;
         queue.admin.produce("t", batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(500_000))])).await;
         assert_eq!(queue.consumer(0, "a").await.poll().await, [(0, 0, 1)]);
-        let (started_at, mut turns_ms) = (Instant::now(), Vec::new());
+        let started_at = Instant::now();
+        let mut turns_ms = Vec::new();
         for member in ["b", "c", "d", "e"] {
             let throttle_time_ms = queue.consumer(0, member).await.fetch().await.throttle_time_ms;
             turns_ms
@@ -324,7 +326,8 @@ async fn closed_connection_keeps_nothing_while_it_is_muted() {
 
 /// Opens sessions with a long group id until the broker rejects one.
 async fn open_large_sessions(queue: &mut Queue) -> Vec<Consumer> {
-    let (mut idle, group) = (Vec::new(), group_id(&"g".repeat(32_000)));
+    let mut idle = Vec::new();
+    let group = group_id(&"g".repeat(32_000));
     loop {
         let mut consumer = queue.consumer(0, "a").await;
         let member = str_bytes(&idle.len().to_string());
@@ -355,7 +358,8 @@ async fn session_that_cannot_grow_keeps_its_memory_until_it_is_closed_and_exhaus
     assert_eq!(a.poll().await, [(0, 0, 1)]);
     assert_eq!(a.acknowledge(&[(0, 0, RELEASE)]).await, 0);
     assert_eq!(a.poll().await, [(0, 0, 2)]);
-    let (server, mut request) = (Arc::clone(&a.server), a.fetch_request(&[]).with_max_wait_ms(0));
+    let server = Arc::clone(&a.server);
+    let mut request = a.fetch_request(&[]).with_max_wait_ms(0);
     let partitions = |count| {
         (0..count).map(|index| FetchPartition::default().with_partition_index(index)).collect()
     };
@@ -398,7 +402,8 @@ async fn session_keeps_no_memory_of_another_connection_that_has_continued_it() {
 #[tokio::test]
 async fn eviction_of_its_consumer_does_not_exhaust_a_record() {
     let servers = [in_memory_server()];
-    let (mut queue, memory) = (Queue::create(&servers, 1).await, &servers[0].limits.memory);
+    let mut queue = Queue::create(&servers, 1).await;
+    let memory = &servers[0].limits.memory;
     let lighter = memory.open_account("lighter".into(), 1).empty_reservation();
     lighter.resize(1);
     for delivery in 1..=5 {
@@ -422,7 +427,8 @@ async fn eviction_of_its_consumer_does_not_exhaust_a_record() {
 async fn only_a_displaced_consumer_gets_a_delivery_beyond_the_limit() {
     let mut queue = Queue::create(&[in_memory_server()], 1).await;
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, server) = (socket.local_addr().unwrap(), Arc::clone(&queue.servers[0]));
+    let address = socket.local_addr().unwrap();
+    let server = Arc::clone(&queue.servers[0]);
     tokio::spawn(accept_connections(Arc::clone(&server), socket, ListenerConfig::default()));
     let admit = |host: [u8; 4]| {
         server.limits.connections.admit(&Connection::new(host.into()).0, usize::MAX).unwrap()
@@ -453,10 +459,12 @@ async fn groups_that_never_acknowledge_stay_within_the_budget_and_starve_nobody(
     for _ in 0..20 {
         queue.produce(100).await;
     }
-    let (mut consumers, mut held) = (Vec::new(), Vec::new());
+    let mut consumers = Vec::new();
+    let mut held = Vec::new();
     for number in 0..16 {
         let mut consumer = queue.consumer(0, "a").await;
-        (consumer.group, consumer.max_records) = (format!("g{number}"), 100);
+        consumer.group = format!("g{number}");
+        consumer.max_records = 100;
         queue.create_group(&consumer.group).await;
         let mut count = 0;
         while let [(_, last, _)] = consumer.try_poll().await[..] {
@@ -480,7 +488,8 @@ async fn groups_that_never_acknowledge_stay_within_the_budget_and_starve_nobody(
         assert_eq!(consumer.acknowledge(&[(first, count.cast_signed() - 1, RELEASE)]).await, 0);
     }
     let mut late = queue.consumer(0, "a").await;
-    (late.group, late.max_records) = ("late".into(), 400);
+    late.group = "late".into();
+    late.max_records = 400;
     queue.create_group(&late.group).await;
     assert_eq!(late.poll().await, [(0, 399, 1)]);
 }
@@ -501,7 +510,8 @@ async fn released_records_do_not_pile_up_beyond_the_budget() {
     queue.admin.call(&create_partitions("t", 4), 3).await;
     let records = (1..4).map(|index| (index, batch(NON_IDEMPOTENT, &[(1, None, "value"); 20])));
     queue.admin.call(&produce_request("t", records.collect()), 9).await;
-    let (mut a, mut released) = (queue.consumer(0, "a").await, 0);
+    let mut a = queue.consumer(0, "a").await;
+    let mut released = 0;
     for _ in 0..12 {
         let mut request = a.fetch_request(&[]);
         request.topics[0].partitions =

@@ -61,7 +61,8 @@ async fn wait(seconds: u64) {
 fn sessions_of_one_member_at_two_brokers_have_separate_locks() {
     run_with_slow_broker(OTHER, |mut queue, _| async move {
         queue.set(LOCK_DURATION, "30000").await;
-        let (mut old, mut new) = (queue.consumer(0, "a").await, queue.consumer(OTHER, "a").await);
+        let mut old = queue.consumer(0, "a").await;
+        let mut new = queue.consumer(OTHER, "a").await;
         assert_eq!(old.poll().await, [(0, 1, 1)]);
         queue.produce(1).await;
         assert_eq!(new.poll().await, [(2, 2, 1)]);
@@ -99,7 +100,8 @@ fn start_offsets_stay_charged_until_they_are_written_even_if_the_consumer_discon
 fn late_acquisition_makes_no_second_holder() {
     run_with_slow_broker(OTHER, |mut queue, slow| async move {
         queue.set(LOCK_DURATION, "30000").await;
-        let (mut a, mut b) = (queue.consumer(OTHER, "a").await, queue.consumer(0, "b").await);
+        let mut a = queue.consumer(OTHER, "a").await;
+        let mut b = queue.consumer(0, "b").await;
         assert_eq!(a.poll().await, [(0, 1, 1)]);
         slow.stall();
         queue.produce(1).await;
@@ -131,7 +133,8 @@ fn late_expiry_spares_a_renewed_lock() {
 #[test]
 fn late_release_spares_the_lock_that_the_member_has_since_taken_elsewhere() {
     run_with_slow_broker(OTHER, |mut queue, slow| async move {
-        let (mut old, mut new) = (queue.consumer(OTHER, "a").await, queue.consumer(0, "a").await);
+        let mut old = queue.consumer(OTHER, "a").await;
+        let mut new = queue.consumer(0, "a").await;
         assert_eq!(old.poll().await, [(0, 1, 1)]);
         wait(2).await;
         slow.stall();

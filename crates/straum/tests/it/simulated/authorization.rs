@@ -39,8 +39,8 @@ fn delayed_request_fails_only_if_acls_have_changed_since_it_arrived() {
         let memory = Arc::clone(&simulation.server(1).limits.memory);
         let hog = memory.open_account("hog".into(), 1).empty_reservation();
         hog.resize(memory.capacity_bytes() - 400_000);
-        let (mut client, request) =
-            (simulation.client(1), produce_request("u", vec![(0, Bytes::new()); 1_000]));
+        let mut client = simulation.client(1);
+        let request = produce_request("u", vec![(0, Bytes::new()); 1_000]);
         let response = simulation.runtime.spawn(async move { client.try_call(&request, 9).await });
         simulation.advance(Duration::from_secs(26));
         assert!(!response.is_finished());

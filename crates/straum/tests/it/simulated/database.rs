@@ -135,7 +135,8 @@ impl Connection {
             return None;
         }
         let (result, is_replicated, broken_rule) = {
-            let (mut model, server) = (self.database.model(), self.server.load(Ordering::Relaxed));
+            let mut model = self.database.model();
+            let server = self.server.load(Ordering::Relaxed);
             let broken_rule = model.broken_rule;
             let result = statement(&mut model.servers[server], broken_rule);
             if is_write && model.lost_responses > 0 {
@@ -332,8 +333,8 @@ fn journal_that_went_backwards_halts_a_broker_at_its_next_read() {
 fn nothing_is_lost_or_duplicated_under_random_database_faults() {
     let seeds = std::env::var("STRAUM_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
     for seed in 0..seeds.unwrap_or(2) {
-        let (mut scenario, mut rng) =
-            (Scenario::new(JournalProfile::Database, None), Rng::with_seed(seed));
+        let mut scenario = Scenario::new(JournalProfile::Database, None);
+        let mut rng = Rng::with_seed(seed);
         for _ in 0..30 {
             match rng.u8(0..6) {
                 0 => scenario.database.disconnect_standby(),
@@ -367,7 +368,8 @@ fn upload_delays_only_diskless_topics_and_partitions_stay_in_order() {
     scenario.run_load(&[1], 2);
     assert_eq!(scenario.produce_mebibyte(), 0);
     // The group coordinator relies on its writes completing in order, however large they are.
-    let (names, value) = ((0..80).map(|index| format!("test/{index}")), vec![0; 60_000]);
+    let names = (0..80).map(|index| format!("test/{index}"));
+    let value = vec![0; 60_000];
     let names: Vec<_> = names.collect();
     let large = names.iter().map(|name| set_register(name, &value)).collect();
     let large = scenario.simulation.server(1).broker.propose(large);
@@ -407,8 +409,10 @@ fn journal_is_bounded_while_the_bucket_is_down_and_other_writes_continue() {
 fn dead_letters_count_as_appends_while_the_bucket_is_down() {
     let mut scenario = Scenario::new(JournalProfile::DatabaseAndBucket, None);
     (1..=3).for_each(|port| scenario.simulation.set_store_read_only(port, true));
-    let (server, payload) = (scenario.simulation.server(1), &vec![0; 3 << 20]);
-    let (log, mut buffer) = (&partition_log_name(&server, "other"), Vec::new());
+    let server = scenario.simulation.server(1);
+    let payload = &vec![0; 3 << 20];
+    let log = &partition_log_name(&server, "other");
+    let mut buffer = Vec::new();
     let action = ShareAction::Archive {
         ranges: ShareRanges::encode(&[(0..1, Transition::Archive)], &mut buffer),
         dead_letters: Some(DeadLetters { log, payload, count: 1 }),
@@ -464,8 +468,8 @@ fn uploads_that_hang_do_not_pile_up() {
 #[test]
 fn queued_records_wait_for_the_bucket_and_leave_room_for_other_writes() {
     let mut scenario = Scenario::new(JournalProfile::DatabaseAndBucket, None);
-    let (log, payload) =
-        (partition_log_name(&scenario.simulation.server(1), "other"), vec![0; 3 << 20]);
+    let log = partition_log_name(&scenario.simulation.server(1), "other");
+    let payload = vec![0; 3 << 20];
     let append = || WriteBatch::from(Command::Append(Append::new(&log, &payload)));
     let mut writes = Vec::new();
     for port in 1..=3 {
@@ -483,8 +487,10 @@ fn queued_records_wait_for_the_bucket_and_leave_room_for_other_writes() {
 fn broker_with_a_backlog_of_appends_keeps_its_groups() {
     let mut scenario = Scenario::new(JournalProfile::Database, None);
     scenario.database.model().time_per_mebibyte = Duration::from_secs(1);
-    let (simulation, payload) = (&mut scenario.simulation, vec![0; 500_000]);
-    let (server, coordinators) = (simulation.server(1), simulation.coordinators(2));
+    let simulation = &mut scenario.simulation;
+    let payload = vec![0; 500_000];
+    let server = simulation.server(1);
+    let coordinators = simulation.coordinators(2);
     let log = partition_log_name(&server, "other");
     let append = || server.broker.propose(Command::Append(Append::new(&log, &payload)).into());
     let backlog = futures_util::future::join_all((0..36).map(|_| append()));
@@ -500,7 +506,8 @@ fn broker_with_a_backlog_of_appends_keeps_its_groups() {
 fn backlog_of_other_writes_does_not_starve_appends() {
     let mut scenario = Scenario::new(JournalProfile::Database, None);
     scenario.database.model().time_per_mebibyte = Duration::from_secs(1);
-    let (server, value) = (scenario.simulation.server(1), vec![0; 60_000]);
+    let server = scenario.simulation.server(1);
+    let value = vec![0; 60_000];
     let names: Vec<_> = (0..10).map(|index| format!("test/{index}")).collect();
     let write = || server.broker.propose(names.iter().map(|it| set_register(it, &value)).collect());
     let backlog = futures_util::future::join_all((0..10).map(|_| write()));

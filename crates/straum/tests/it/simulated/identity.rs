@@ -92,7 +92,8 @@ fn loser_of_race_to_create_cluster_leaves_no_trace() {
     let [(loser, _)] = take_exits(&mut simulation)[..] else { panic!("exactly one must exit") };
     let winner = 3 - loser;
     let state = simulation.read_broker_state(winner, |broker| {
-        let (image, brokers) = (broker.image(), broker.engine().registers("broker/").count());
+        let image = broker.image();
+        let brokers = broker.engine().registers("broker/").count();
         (brokers, image.broker_configs().default_partition_count(), image.acls().are_enforced())
     });
     assert_eq!(state, (1, winner.into(), winner == 2));
@@ -184,7 +185,8 @@ fn one_of_several_simultaneous_duplicates_survives() {
 #[test]
 fn delayed_deletion_spares_a_recreated_topic() {
     let mut simulation = empty_simulation();
-    let (slow, fast) = (simulation.start_broker(), simulation.start_broker());
+    let slow = simulation.start_broker();
+    let fast = simulation.start_broker();
     simulation.call(slow, create_topic("again", 1), 7);
     simulation.set_store_read_only(slow, true);
     let mut client = simulation.client(slow);

@@ -27,7 +27,8 @@ impl Load {
             return;
         }
         self.produced += 1;
-        let (mut client, seen) = (simulation.client(port), Arc::clone(&self.seen));
+        let mut client = simulation.client(port);
+        let seen = Arc::clone(&self.seen);
         let value = self.produced.to_string();
         simulation.runtime.spawn(async move {
             let response = client.try_call(&request("t", &value), 9).await?;
@@ -35,7 +36,8 @@ impl Load {
             seen.lock().unwrap().extend(u64::try_from(offset).map(|offset| (offset, value)));
             Some(())
         });
-        let (mut client, seen) = (simulation.client(port), Arc::clone(&self.seen));
+        let mut client = simulation.client(port);
+        let seen = Arc::clone(&self.seen);
         simulation.runtime.spawn(async move {
             let response = client.try_call(&fetch_request("t", &[0], 0), 11).await?;
             let records = decode_fetched(response.responses[0].partitions[0].records.as_ref()?);
@@ -60,7 +62,8 @@ impl Load {
         simulation.read_broker_state(port, |_| ());
         let mut client = simulation.client(port);
         let stored = simulation.wait_for(async move {
-            let (mut stored, mut offset) = (BTreeMap::new(), 0);
+            let mut stored = BTreeMap::new();
+            let mut offset = 0;
             loop {
                 let records = decode_fetched(&client.fetch("t", offset).await.2);
                 let Some((last, _)) = records.last() else { return stored };

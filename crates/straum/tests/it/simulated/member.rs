@@ -160,7 +160,8 @@ pub(super) async fn run_member(
     protocol: RebalanceProtocol,
 ) {
     let coordinator = CoordinatorClient::new(network, &group);
-    let (id, owned) = (StrBytes::default(), BTreeMap::new());
+    let id = StrBytes::default();
+    let owned = BTreeMap::new();
     let mut member = Member { coordinator, history, group, id, generation: 0, owned };
     match protocol {
         RebalanceProtocol::Classic => loop {
@@ -192,7 +193,8 @@ impl Member {
             self.id = joined.member_id;
             return joined.error_code == ResponseError::MemberIdRequired.code();
         }
-        (self.id, self.generation) = (joined.member_id.clone(), joined.generation_id);
+        self.id = joined.member_id.clone();
+        self.generation = joined.generation_id;
         let sync = SyncGroupRequest::default()
             .with_group_id(group_id(&self.group))
             .with_generation_id(self.generation)
@@ -225,7 +227,8 @@ impl Member {
     /// Participates with the consumer protocol until the coordinator returns an error.
     async fn run_consumer_protocol(&mut self) {
         self.id = str_bytes(&Uuid::new_v4().to_string());
-        (self.generation, self.owned) = (0, BTreeMap::new());
+        self.generation = 0;
+        self.owned = BTreeMap::new();
         let mut topic_id = Uuid::nil();
         loop {
             let heartbeat = ConsumerGroupHeartbeatRequest::default()

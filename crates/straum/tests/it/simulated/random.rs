@@ -91,7 +91,8 @@ impl ChaosRun {
     }
 
     fn inject_random_fault(&mut self) {
-        let (port, others) = (self.random_broker(), self.simulation.brokers.len() - 1);
+        let port = self.random_broker();
+        let others = self.simulation.brokers.len() - 1;
         match self.rng.u8(0..12) {
             0 if others > 0 => self.simulation.kill(port),
             1 if others > 0 && self.disconnected.is_none() => self.simulation.stop(port),
@@ -136,7 +137,8 @@ impl ChaosRun {
     fn create_topics(&mut self) {
         for port in self.simulation.brokers.keys() {
             self.topic_count += 1;
-            let (mut client, topic) = (self.simulation.client(*port), self.topic_count);
+            let mut client = self.simulation.client(*port);
+            let topic = self.topic_count;
             self.simulation
                 .runtime
                 .spawn(async move { client.try_call(&numbered_topic_request(topic), 7).await });

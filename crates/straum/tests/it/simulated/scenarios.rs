@@ -57,7 +57,8 @@ fn concurrently_started_brokers_converge_and_balance_shards() {
 #[test]
 fn new_broker_gains_shards_gradually_without_group_rebalances() {
     let mut simulation = cluster_with_groups(3, 12);
-    let (before, generations) = (simulation.coordinators(1), simulation.generations());
+    let before = simulation.coordinators(1);
+    let generations = simulation.generations();
     let new = simulation.start_broker();
     let mut shares = Vec::new();
     for _ in 0..90 {
@@ -76,7 +77,8 @@ fn new_broker_gains_shards_gradually_without_group_rebalances() {
 #[test]
 fn broker_crash_affects_only_its_groups_and_preserves_generations() {
     let mut simulation = cluster_with_groups(3, 12);
-    let (before, generations) = (simulation.coordinators(1), simulation.generations());
+    let before = simulation.coordinators(1);
+    let generations = simulation.generations();
     simulation.kill(3);
     simulation.advance(seconds(30));
     assert_eq!(simulation.generations(), generations);
@@ -101,7 +103,8 @@ fn graceful_shutdown_costs_groups_only_a_reconnect() {
 #[test]
 fn resumed_broker_rejects_commits_and_does_not_steal_shards() {
     let mut simulation = cluster_with_groups(3, 12);
-    let (before, generations) = (simulation.coordinators(1), simulation.generations());
+    let before = simulation.coordinators(1);
+    let generations = simulation.generations();
     let paused_shard = before.iter().position(|port| *port == 3).unwrap();
     let group = GROUPS[paused_shard].clone();
     simulation.pause(3, seconds(30));
@@ -148,8 +151,8 @@ fn groups_fail_over_when_coordinator_loses_object_storage() {
 #[test]
 fn generations_survive_cluster_wide_object_storage_outage() {
     let mut simulation = cluster_with_groups(3, 12);
-    let (generations, commits) =
-        (simulation.generations(), simulation.map_group_histories(|group| group.commits));
+    let generations = simulation.generations();
+    let commits = simulation.map_group_histories(|group| group.commits);
     for is_unreachable in [true, false] {
         (1..=3).for_each(|port| simulation.set_store_unreachable(port, is_unreachable));
         simulation.advance(seconds(60));
@@ -233,7 +236,8 @@ fn new_coordinator_accepts_first_commit() {
 #[test]
 fn each_group_is_listed_and_described_by_exactly_one_broker() {
     let mut simulation = cluster_with_groups(3, 12);
-    let (mut listed, mut described) = (Vec::new(), Vec::new());
+    let mut listed = Vec::new();
+    let mut described = Vec::new();
     let all: Vec<_> = GROUPS.iter().take(12).map(|name| group_id(name)).collect();
     for port in 1..=3 {
         let list = simulation.call(port, ListGroupsRequest::default(), 4).unwrap();

@@ -59,7 +59,8 @@ fn version(simulation: &mut Simulation, port: u16) -> u16 {
 #[test]
 fn cluster_is_upgraded_broker_by_broker_under_load() {
     Simulation::run_on_each_journal(PORTS.len(), |simulation| {
-        let (mut client, load) = (simulation.client(1), &mut Load::default());
+        let mut client = simulation.client(1);
+        let load = &mut Load::default();
         simulation.wait_for(async move { client.create_topic("t", PARTITIONS, &[]).await });
         for (number, group) in GROUPS.iter().take(6).enumerate() {
             simulation.spawn_member(group, RebalanceProtocol::for_group(number));

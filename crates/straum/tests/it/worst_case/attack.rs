@@ -66,7 +66,8 @@ fn setting<T: std::str::FromStr<Err: Debug>>(name: &str) -> Option<T> {
 }
 
 fn is_selected(filter: &str, name: impl Debug) -> bool {
-    let (filter, name) = (setting::<String>(filter).unwrap_or_default(), format!("{name:?}"));
+    let filter = setting::<String>(filter).unwrap_or_default();
+    let name = format!("{name:?}");
     let (excluded, included): (Vec<_>, Vec<_>) =
         filter.split_terminator(',').partition(|word| word.starts_with('-'));
     !excluded.iter().any(|word| word[1..].eq_ignore_ascii_case(&name))
@@ -125,7 +126,8 @@ impl Target {
             .unwrap();
         let file = setting::<String>("LOG").map(|path| File::create(path).unwrap());
         let log = Arc::new(Mutex::new(Log { file, ..Log::default() }));
-        let (lines, shared) = (BufReader::new(child.stderr.take().unwrap()).lines(), log.clone());
+        let lines = BufReader::new(child.stderr.take().unwrap()).lines();
+        let shared = log.clone();
         thread::spawn(move || {
             lines.map_while(Result::ok).for_each(|line| shared.lock().unwrap().record(line));
         });
@@ -194,10 +196,11 @@ struct Attack {
 impl Attack {
     /// Ends the current round and starts the next.
     fn start_round(&mut self, kind: String, description: String) {
-        let (peak_rss_bytes, cpu_ms) = (self.target.take_peak_rss_bytes(), self.target.cpu_ms());
+        let peak_rss_bytes = self.target.take_peak_rss_bytes();
+        let cpu_ms = self.target.cpu_ms();
         if let Some(last) = self.rounds.last_mut() {
-            (last.peak_rss_bytes, last.cpu_ms) =
-                (peak_rss_bytes, cpu_ms.saturating_sub(last.cpu_ms));
+            last.peak_rss_bytes = peak_rss_bytes;
+            last.cpu_ms = cpu_ms.saturating_sub(last.cpu_ms);
         }
         self.target.log.lock().unwrap().write(&format!("--- {description}"));
         self.rounds.push(Round {
@@ -268,7 +271,8 @@ impl Attack {
         let mut connections: JoinSet<_> = (0..count)
             .map(|_| delivery.send(port, frames.by_ref().take(requests).collect()))
             .collect();
-        let (mut is_accepted, mut cpu_ms) = (true, self.target.cpu_ms());
+        let mut is_accepted = true;
+        let mut cpu_ms = self.target.cpu_ms();
         let round = self.rounds.last_mut().unwrap();
         while round.started.elapsed() < MAX_ROUND {
             match timeout(Duration::from_millis(60), connections.join_next()).await {
@@ -329,7 +333,9 @@ impl Attack {
             .filter(|(delivery, _)| is_selected("DELIVERIES", delivery))
             .flat_map(|(delivery, weight)| iter::repeat_n(delivery, weight))
             .collect();
-        let (start, mut reports, mut reported_samples) = (Instant::now(), 0, 0);
+        let start = Instant::now();
+        let mut reports = 0;
+        let mut reported_samples = 0;
         for (done, case) in cases.iter().cycle().enumerate() {
             let is_over = start.elapsed() >= duration || self.target.exit().is_some();
             if is_over || start.elapsed().as_secs() / 10 > reports {
@@ -382,7 +388,8 @@ fn shuffled_cases(rng: &mut Rng) -> Vec<Case> {
 async fn broker_and_bystander_survive() {
     rlimit::increase_nofile_limit(20_000).unwrap();
     let memory_mb = setting("MEMORY_MB").unwrap_or(256);
-    let (target, started) = (Target::start(memory_mb).await, Instant::now());
+    let target = Target::start(memory_mb).await;
+    let started = Instant::now();
     let port = target.process.port;
     let client_at = async |source| Client::from_stream(connect(source, port, None).await.unwrap());
     let group = bystander::prepare(&mut client_at(Ipv4Addr::LOCALHOST).await).await;
@@ -413,7 +420,8 @@ async fn broker_and_bystander_survive() {
     attack.start_round(String::new(), "(end)".into());
     attack.rounds.pop();
 
-    let (samples, log) = (samples.lock().unwrap(), attack.target.log.lock().unwrap());
+    let samples = samples.lock().unwrap();
+    let log = attack.target.log.lock().unwrap();
     report::print_suspects(&attack.rounds, &samples, &log.long_jobs);
     println!("\nThe last cases:");
     for round in &attack.rounds[attack.rounds.len().saturating_sub(6)..] {

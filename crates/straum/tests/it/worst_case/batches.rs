@@ -64,12 +64,14 @@ fn gzip(head: &[u8], repeats: usize) -> Vec<u8> {
         encoder.flush().unwrap();
         encoder.get_ref().len()
     });
-    let (mut crc, mut zeros_crc) = (Crc::new(), Crc::new());
+    let mut crc = Crc::new();
+    let mut zeros_crc = Crc::new();
     crc.update(head);
     zeros_crc.update(ZEROS);
     (0..repeats).for_each(|_| crc.combine(&zeros_crc));
     let stream = encoder.get_ref();
-    let (middle, last_block) = (stream[start..end].repeat(repeats - 1), [3, 0]);
+    let middle = stream[start..end].repeat(repeats - 1);
+    let last_block = [3, 0];
     let trailer = [crc.sum(), crc.amount()].map(u32::to_le_bytes);
     [&stream[..start], &middle, &last_block, trailer.as_flattened()].concat()
 }

@@ -48,9 +48,11 @@ pub(super) async fn prepare(client: &mut Client) -> Group {
 /// Runs the client until `stop` is set.
 #[tokio::main(flavor = "current_thread")]
 pub(super) async fn run(port: u16, group: &Group, samples: &Mutex<Vec<Sample>>, stop: &AtomicBool) {
-    let (start, last_offset) = (Instant::now(), Cell::new(0));
+    let start = Instant::now();
+    let last_offset = Cell::new(0);
     let repeat = async |index: u32, operation: &'static str| {
-        let (mut due, mut client) = (start + PERIOD * index / 7, None);
+        let mut due = start + PERIOD * index / 7;
+        let mut client = None;
         while !stop.load(Ordering::Relaxed) {
             sleep_until(due.into()).await;
             let sent = Instant::now();
@@ -68,7 +70,8 @@ pub(super) async fn run(port: u16, group: &Group, samples: &Mutex<Vec<Sample>>, 
                 Err(_) => Some("timeout".into()),
             };
             client.take_if(|_| error.is_some());
-            let (latency, service_time) = (due.elapsed(), sent.elapsed());
+            let latency = due.elapsed();
+            let service_time = sent.elapsed();
             samples.lock().unwrap().push(Sample { operation, due, latency, service_time, error });
             due += PERIOD;
         }

@@ -92,7 +92,8 @@ impl Delivery {
                 }
             }
             let capacity = if self == Self::Crowd { 16 << 10 } else { 256 << 10 };
-            let (mut input, mut largest) = (BufReader::with_capacity(capacity, input), 0);
+            let mut input = BufReader::with_capacity(capacity, input);
+            let mut largest = 0;
             for _ in &frames {
                 let bytes = input.read_u32().await?;
                 tokio::io::copy_buf(&mut (&mut input).take(bytes.into()), &mut tokio::io::sink())

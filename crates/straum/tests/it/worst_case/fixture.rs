@@ -240,7 +240,8 @@ async fn create_groups(
 ) -> Vec<Group> {
     let numbers: Vec<_> = (0..count).collect();
     let create_some = async |numbers: &[usize]| {
-        let (client, mut groups) = (&mut connect().await, Vec::new());
+        let client = &mut connect().await;
+        let mut groups = Vec::new();
         for &n in numbers {
             let topic = &topics[n % topics.len()..][..1];
             let (user_data_bytes, offsets) =

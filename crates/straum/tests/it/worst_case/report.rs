@@ -80,7 +80,8 @@ pub(super) fn check_bystander(samples: &[Sample]) -> Vec<String> {
         let errors: Vec<_> = own().filter_map(|sample| sample.error.as_ref()).collect();
         let [p50, p99, max] =
             [50, 99, 100].map(|percent| percentile(own().map(|s| s.latency).collect(), percent));
-        let (count, error_count) = (own().count(), errors.len());
+        let count = own().count();
+        let error_count = errors.len();
         println!("{operation:<15} {count:>7} {error_count:>7} {p50:>9.1?} {p99:>9.1?} {max:>9.1?}");
         failures.extend(errors.first().map(|error| format!("{operation}: {error}")));
         if p99 >= MAX_P99 {

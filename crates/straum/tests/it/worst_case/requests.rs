@@ -98,7 +98,8 @@ impl fmt::Display for Case {
 pub(super) fn cases(api: &'static ApiSpec) -> Vec<Case> {
     let mut cases = Vec::new();
     for version in api.min_advertised_version..=*api.versions.end() {
-        let (max_bytes, max_elements) = (4_096, MAX_ELEMENTS);
+        let max_bytes = 4_096;
+        let max_elements = MAX_ELEMENTS;
         let plain =
             Case { api, version, shape: Shape::Plain, target: 0, max_bytes, max_elements, seed: 0 };
         let layout = Layout::new(&plain).0;
@@ -148,7 +149,10 @@ impl Case {
         let (layout, fields) = Layout::new(self);
         let mut rng = layout.rng;
         let mut coin = || self.seed != 0 && rng.bool();
-        let (is_wide, is_varied, uses_ids, is_largest) = (coin(), coin(), !coin(), !coin());
+        let is_wide = coin();
+        let is_varied = coin();
+        let uses_ids = !coin();
+        let is_largest = !coin();
         let mut encoder = Encoder {
             case: self,
             out: vec![0; 4],
@@ -202,7 +206,8 @@ pub(super) fn copies(frame: &Bytes) -> impl Iterator<Item = Bytes> {
         if positions.is_empty() || number == 0 {
             return frame.clone();
         }
-        let (mut copy, number) = (frame.to_vec(), format!("{number:04x}"));
+        let mut copy = frame.to_vec();
+        let number = format!("{number:04x}");
         for (position, _) in &positions {
             copy[*position..][..COPY.len()].copy_from_slice(number.as_bytes());
         }
@@ -253,8 +258,8 @@ struct Layout {
 
 impl Layout {
     fn new(case: &Case) -> (Self, Vec<Node>) {
-        let (rng, hints) =
-            (Rng::with_seed(case.seed), hints(case.api.key).map(str::split_whitespace));
+        let rng = Rng::with_seed(case.seed);
+        let hints = hints(case.api.key).map(str::split_whitespace);
         let mut layout =
             Self { case: *case, rng, hints, arrays: 0, strings: 0, has_records: false };
         let nodes = layout.resolve(case.api.schema, true);
@@ -282,7 +287,8 @@ impl Layout {
                 return Node::Number { bytes: *bytes, hint: self.select_hint(kind) };
             }
             FieldKind::String | FieldKind::Bytes => {
-                let (id, is_bytes) = (self.strings, matches!(kind, FieldKind::Bytes));
+                let id = self.strings;
+                let is_bytes = matches!(kind, FieldKind::Bytes);
                 self.strings += usize::from(is_present);
                 return Node::Text { id, is_bytes, hint: self.select_hint(kind) };
             }
@@ -401,7 +407,8 @@ impl Encoder<'_> {
         let has_name_and_id =
             matches!(fields, [a, b, ..] if a.hint() == "$topic" && b.hint() == "$topic");
         let is_disguised = self.case.shape == Shape::Disguised && self.elements > 0;
-        let (number, index) = (self.elements, if is_disguised { 0 } else { index });
+        let number = self.elements;
+        let index = if is_disguised { 0 } else { index };
         for field in fields {
             match *field {
                 Node::Number { bytes: 16, .. } if is_disguised && has_name_and_id => {
@@ -470,9 +477,11 @@ impl Encoder<'_> {
             Some(population) if self.is_wide && self.grown.is_some() => population,
             _ => 1,
         };
-        let (start, mut count) = (self.out.len(), 0);
+        let start = self.out.len();
+        let mut count = 0;
         while count < wanted {
-            let (bytes_before, elements_before) = (self.out.len(), self.elements);
+            let bytes_before = self.out.len();
+            let elements_before = self.elements;
             self.elements += 1;
             self.put_fields(element, count, is_grown && shape == Shape::Empty);
             if is_struct {
@@ -527,7 +536,9 @@ impl Encoder<'_> {
 
     fn put_text(&mut self, id: usize, is_bytes: bool, hint: &str, index: usize) {
         let Case { shape, target, seed, .. } = *self.case;
-        let (topics, groups, transactions) = (self.topics, self.groups, self.transactions);
+        let topics = self.topics;
+        let groups = self.groups;
+        let transactions = self.transactions;
         let group = &groups[(self.first + self.group + index) % groups.len()];
         let is_made_up = shape == Shape::MadeUp && self.elements > 0;
         let mut built = Vec::new();

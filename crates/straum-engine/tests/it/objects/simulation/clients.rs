@@ -59,7 +59,8 @@ impl Simulation {
     /// Increments the counter with compare-and-set.
     fn increment_counter(&mut self, node: usize) {
         self.last_token += 1;
-        let (now_ns, token) = (self.now_ns, self.last_token);
+        let now_ns = self.now_ns;
+        let token = self.last_token;
         let SimulatedNode { replica: Some(replica), pending_increments, .. } =
             &mut self.nodes[node]
         else {
@@ -108,7 +109,8 @@ impl Simulation {
     /// Appends to or deletes a short-lived log. All replicas must still assign the same slots to
     /// the other logs.
     fn churn_logs(&mut self, node: usize) {
-        let (now_ns, name) = (self.now_ns, format!("scratch {}", self.rng.u8(..6)));
+        let now_ns = self.now_ns;
+        let name = format!("scratch {}", self.rng.u8(..6));
         let Some(replica) = &mut self.nodes[node].replica else { return };
         let command = if self.rng.bool() {
             Command::Append(Append::new(&name, &[7; 400]))
@@ -120,7 +122,8 @@ impl Simulation {
     }
 
     fn truncate_randomly(&mut self, node: usize, log: &'static str) {
-        let (now_ns, rng) = (self.now_ns, &mut self.rng);
+        let now_ns = self.now_ns;
+        let rng = &mut self.rng;
         let Some(replica) = &mut self.nodes[node].replica else { return };
         let before = replica.engine().bounds(log).map_or(0, |log| rng.u64(..=log.high_watermark));
         let highest = self.truncated_before.entry(log).or_default();

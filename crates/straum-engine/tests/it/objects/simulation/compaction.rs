@@ -87,7 +87,8 @@ impl Simulation {
     /// Runs the next step of a replica's compaction pass, starting one if necessary.
     pub(crate) fn step_compaction(&mut self, node: usize) {
         self.last_token += 1;
-        let (now_ns, token) = (self.now_ns, self.last_token);
+        let now_ns = self.now_ns;
+        let token = self.last_token;
         let log = COMPACTED_LOGS[self.rng.usize(..COMPACTED_LOGS.len())];
         let SimulatedNode { replica: Some(replica), compaction_pass: slot, .. } =
             &mut self.nodes[node]
@@ -150,7 +151,8 @@ impl Simulation {
     /// Deletes unattached compacted prefixes that have not grown for the grace period, whose
     /// writers are presumed dead.
     pub(crate) fn delete_orphaned_prefixes(&mut self, node: usize) {
-        let (now_ns, grace_ns) = (self.now_ns, self.grace_ns);
+        let now_ns = self.now_ns;
+        let grace_ns = self.grace_ns;
         let SimulatedNode { replica: Some(replica), orphaned_prefixes, .. } = &mut self.nodes[node]
         else {
             return;

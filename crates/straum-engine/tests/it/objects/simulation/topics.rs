@@ -36,7 +36,8 @@ enum TopicAction {
 
 impl TopicWrite {
     fn commands(&self) -> Vec<Command<'_>> {
-        let (register, metadata) = (self.register, self.token_text.as_bytes());
+        let register = self.register;
+        let metadata = self.token_text.as_bytes();
         let mut commands = match &self.action {
             &TopicAction::Put { id, partitions } => {
                 vec![Command::PutTopic {
@@ -63,7 +64,8 @@ impl Simulation {
     /// Proposes a write batch based on this replica's state, which may be stale.
     pub(super) fn propose_topic_write(&mut self, node: usize) {
         self.last_token += 1;
-        let (token, rng) = (self.last_token, &mut self.rng);
+        let token = self.last_token;
+        let rng = &mut self.rng;
         let SimulatedNode { replica: Some(replica), instance, .. } = &mut self.nodes[node] else {
             return;
         };
@@ -80,7 +82,8 @@ impl Simulation {
         };
         let required_metadata =
             rng.bool().then(|| topic.map_or(vec![], |topic| topic.metadata.into()));
-        let (instance, token_text) = (*instance, token.to_string());
+        let instance = *instance;
+        let token_text = token.to_string();
         let write = TopicWrite {
             instance,
             token_text,

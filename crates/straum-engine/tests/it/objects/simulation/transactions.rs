@@ -142,7 +142,9 @@ impl SimulatedProducer {
             if was_committing { TransactionResult::Unknown } else { TransactionResult::Aborted },
             history,
         );
-        (self.producer, self.request, self.in_flight) = (None, None, None);
+        self.producer = None;
+        self.request = None;
+        self.in_flight = None;
     }
 
     /// Handles the outcome of a request. Returns `false` if that outcome should be impossible.
@@ -250,7 +252,8 @@ fn submit_request(
             if client.bumps_epoch() { propose_all(&[append]) } else { propose_all(&[join, append]) }
         }
         ProducerRequest::StageOffset { offset } => {
-            let (log, offset) = (TRANSACTIONAL_LOGS[0], *offset);
+            let log = TRANSACTIONAL_LOGS[0];
+            let offset = *offset;
             let stage_offset =
                 |group| Command::StageOffset { issuer, group, log, offset, metadata: b"" };
             let join = |group| Command::AddToTransaction {
@@ -325,7 +328,9 @@ impl Simulation {
     /// Sends a producer's current request to a replica.
     fn send_request(&mut self, node: usize, index: usize) {
         self.last_token += 1;
-        let (now_ns, token, client) = (self.now_ns, self.last_token, &mut self.producers[index]);
+        let now_ns = self.now_ns;
+        let token = self.last_token;
+        let client = &mut self.producers[index];
         client.in_flight = None;
         let SimulatedNode { replica: Some(replica), instance, .. } = &mut self.nodes[node] else {
             return;
@@ -366,8 +371,8 @@ impl Simulation {
 
     /// Aborts a transaction as if it had timed out.
     pub(super) fn abort_timed_out(&mut self, node: usize) {
-        let (now_ns, id) =
-            (self.now_ns, TRANSACTIONAL_IDS[self.rng.usize(..TRANSACTIONAL_IDS.len())]);
+        let now_ns = self.now_ns;
+        let id = TRANSACTIONAL_IDS[self.rng.usize(..TRANSACTIONAL_IDS.len())];
         let Some(replica) = &mut self.nodes[node].replica else { return };
         let state = replica.engine().transaction(id);
         let Some(open) = state.filter(|state| state.started_at_ms.is_some()) else { return };
