@@ -5,7 +5,7 @@ mod lin_kv;
 mod messages;
 pub(crate) mod pending;
 
-use straum_engine::shared::{
+use straum_engine::replica::{
     Effect, PacingSettings, Peer, Replica, ReplicaFailure, ReplicaSettings,
 };
 use straum_engine::{Append, Command, JournalId, Offset, WriteBatch};

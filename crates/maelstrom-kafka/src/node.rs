@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use straum_engine::shared::ReplicaFailure;
+use straum_engine::replica::ReplicaFailure;
 use straum_engine::{Engine, Now};
 
 use crate::cluster::ClusterNode;

@@ -11,7 +11,7 @@
 //!          time              signed varint: milliseconds since the previous payload
 //!          payload
 //!        | length*2+1
-//!          0                 the payload is stored in a data object of a shared journal
+//!          0                 the payload is stored in a data object of a cluster journal
 //!          size              varint: its size in that object
 //!          count time        as above
 //!          location          `length` bytes; see `objects.rs`

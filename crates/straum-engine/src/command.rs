@@ -41,7 +41,7 @@ pub(crate) const ABORTED_INDEX_SUFFIX: &str = "\0aborted";
 pub enum Command<'a> {
     /// Appends a payload to a log. The first append creates the log.
     Append(Append<'a>),
-    /// Appends a reference to a payload in a data object. Only replicas of a shared journal issue
+    /// Appends a reference to a payload in a data object. Only replicas of a cluster journal issue
     /// this command.
     AppendRef(PayloadRef<'a>),
     /// Commits a group's offset for a log.
@@ -347,7 +347,7 @@ impl<'a> Append<'a> {
     }
 }
 
-/// A reference to a payload in a data object of a shared journal.
+/// A reference to a payload in a data object of a cluster journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PayloadRef<'a> {
     /// The append, with the encoded object location as its payload.

@@ -56,7 +56,7 @@ impl Engine {
     }
 }
 
-/// Methods for replicas of a shared journal.
+/// Methods for replicas of a cluster journal.
 impl Engine {
     /// Creates an engine from a state whose older payloads are in object storage.
     pub(crate) fn shared(state: State, object_storage: ObjectColdStorage) -> Self {

@@ -19,7 +19,7 @@
 //! - [`Engine`] is a single-threaded journal, in memory or on disk. [`Options`] opens one on disk.
 //! - [`Engine::read`] never blocks on I/O. It returns a plan that does not borrow the engine, so
 //!   any thread can fetch the payloads later.
-//! - [`shared::Replica`] is one process's view of a journal that many processes share through a
+//! - [`replica::Replica`] is one process's view of a journal that many processes share through a
 //!   store of their choice.
 //! - [`admin`] verifies, repairs and copies a stored journal.
 //!
@@ -49,7 +49,7 @@ pub mod platform;
 mod predecessor;
 mod random;
 mod read;
-pub mod shared;
+pub mod replica;
 mod sorted;
 mod state;
 pub mod system;
@@ -83,7 +83,7 @@ pub use read::aborted::{AbortedIndexTrim, AbortedTransaction, AbortedTransaction
 pub use read::located::{LocatedPart, LocatedPayloads, StoredPayload};
 pub use read::search::{SearchPlan, SearchTarget};
 pub use read::{Payloads, PayloadsIter, ReadPlan, SharedBytes};
-pub use shared::RequestToken;
+pub use replica::RequestToken;
 pub use state::committed_offsets::CommittedOffset;
 pub use state::logs::GrownLogIter;
 pub use state::memory::{StateSize, TransactionGrowth};

@@ -1,4 +1,4 @@
-//! Data objects, which hold payloads that are too large for the entries of a shared journal. The
+//! Data objects, which hold payloads that are too large for the entries of a cluster journal. The
 //! journal stores a pointer to each such payload, and the payload is fetched on demand.
 //!
 //! ```text
@@ -152,7 +152,7 @@ pub(crate) fn read_payloads(
     Err(ReadError::Io { file: location.map(ObjectLocation::object_key).unwrap_or_default(), error })
 }
 
-/// The cold storage of a shared journal: its sorted segments, and the data objects that segments
+/// The cold storage of a cluster journal: its sorted segments, and the data objects that segments
 /// and entries refer to.
 #[derive(Debug)]
 pub(crate) struct ObjectColdStorage {

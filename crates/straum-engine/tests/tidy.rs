@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The engine's modules, from the top layer down. Each may import only from those after it.
-const ENGINE_LAYERS: &str = "admin options shared engine disk objects sorted state files read chunk \
+const ENGINE_LAYERS: &str = "admin options replica engine disk objects sorted state files read chunk \
                              command predecessor system errors offset bytes identity time random \
                              lock platform";
 
@@ -126,7 +126,7 @@ fn handlers_look_up_topics_only_through_the_authorizer() {
 /// A handler that branched on the storage mode could pass every standalone test and still be wrong.
 #[test]
 fn handlers_and_connections_neither_know_the_storage_mode_nor_mutate_the_broker() {
-    let forbidden = ["membership(", "SharedJournal", "is_clustered", "&mut Broker"];
+    let forbidden = ["membership(", "ClusterJournal", "is_clustered", "&mut Broker"];
     assert_used("straum/src", &forbidden);
     for module in ["api", "auth", "net"] {
         assert_absent(&format!("straum/src/{module}"), &forbidden, &[]);
@@ -203,11 +203,11 @@ fn engine_confines_clocks_randomness_and_system_calls() {
 }
 
 #[test]
-fn shared_journal_performs_no_io() {
+fn replica_performs_no_io() {
     let forbidden =
         ["std::time", "std::fs", "std::io", "std::net", "std::thread", "serde", "rustix"];
-    assert_absent("straum-engine/src/shared", &forbidden, &[]);
-    let root = fs::read_to_string(crates_dir().join("straum-engine/src/shared.rs")).unwrap();
+    assert_absent("straum-engine/src/replica", &forbidden, &[]);
+    let root = fs::read_to_string(crates_dir().join("straum-engine/src/replica.rs")).unwrap();
     assert_eq!(forbidden.iter().find(|code| root.contains(**code)), None);
 }
 

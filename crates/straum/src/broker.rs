@@ -4,7 +4,7 @@
 //! Code outside this module only borrows a [`Broker`] immutably. All writes go through
 //! `Broker::propose`, and a response is withheld until the state that it exposes is durable. The
 //! two event loops differ only in how state becomes durable: by an fsync, or by an entry in the
-//! shared journal.
+//! cluster journal.
 
 pub mod activity;
 mod admission;
@@ -28,7 +28,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use kafka_protocol::error::ResponseError;
 use straum_engine::admin::ORIGIN_REGISTER;
-use straum_engine::shared::SegmentListSize;
+use straum_engine::replica::SegmentListSize;
 use straum_engine::{Engine, JournalFailure, Now, Outcome, Rejection, WriteBatch};
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -40,7 +40,7 @@ use crate::broker::jobs::RequestScope;
 use crate::broker::transaction_ends::TransactionEnds;
 use crate::cluster::handshake;
 use crate::cluster::history::JournalError;
-use crate::cluster::journal::SharedJournal;
+use crate::cluster::journal::ClusterJournal;
 use crate::cluster::membership::{DuplicateAddress, Membership, registered_cluster_versions};
 use crate::groups::coordinator::{GroupCoordinator, LoadedShard};
 use crate::limits::shares::MemoryShares;
@@ -117,7 +117,7 @@ pub enum FatalError {
     /// A write or an fsync of the local journal failed.
     #[error(transparent)]
     Journal(#[from] JournalFailure),
-    /// This broker's replica can no longer follow the shared journal.
+    /// This broker's replica can no longer follow the cluster journal.
     #[error(transparent)]
     Replica(#[from] JournalError),
     /// The journal holds metadata that this build cannot read.
@@ -293,12 +293,12 @@ impl Broker {
         }
     }
 
-    /// Creates a broker that joins the cluster of a shared journal and advertises `address`.
+    /// Creates a broker that joins the cluster of a cluster journal and advertises `address`.
     ///
     /// # Errors
     /// Fails if the journal has unreadable metadata.
     pub fn clustered(
-        journal: SharedJournal,
+        journal: ClusterJournal,
         address: BrokerAddress,
         options: BrokerOptions,
         now: Now,

@@ -1,4 +1,4 @@
-//! The cluster layer: the driver of the shared journal, broker liveness and shard
+//! The cluster layer: the driver of the cluster journal, broker liveness and shard
 //! assignment, and inter-broker connections.
 
 mod failure_detector;

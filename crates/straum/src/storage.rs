@@ -35,7 +35,7 @@ use object_store::{
 };
 use straum_engine::ReadError;
 use straum_engine::files::real::create_dir_durably;
-use straum_engine::shared::{BlockingObjectStore, ObjectLocation, PutResponse};
+use straum_engine::replica::{BlockingObjectStore, ObjectLocation, PutResponse};
 use tokio::runtime::Handle;
 use url::Url;
 

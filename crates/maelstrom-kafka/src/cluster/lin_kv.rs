@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::io::Write;
 
-use straum_engine::shared::{GetResponse, ObjectLocation, PutResponse, Replica};
+use straum_engine::replica::{GetResponse, ObjectLocation, PutResponse, Replica};
 
 use super::messages::{LIN_KV, LinKvReply, encode_base64};
 

@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use serde::Deserialize;
 use serde_json::value::RawValue;
-use straum_engine::shared::{Peer, peer_message_type};
+use straum_engine::replica::{Peer, peer_message_type};
 
 use crate::json::fields::{JsonString, RawJson};
 

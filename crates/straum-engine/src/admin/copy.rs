@@ -26,7 +26,7 @@ use crate::files::open_error::OpenError;
 use crate::identity::JournalId;
 use crate::offset::{Offset, Position};
 use crate::predecessor::JournalEnd;
-use crate::shared::segments::ListedSegment;
+use crate::replica::segments::ListedSegment;
 use crate::sorted::file::SortedSegment;
 use crate::sorted::merging::{SegmentMerge, log_start_lookup};
 use crate::state::State;

@@ -11,7 +11,7 @@ use super::{Damage, LogName, RecordFormat, Result, TopicNames, io_error};
 use crate::command::share::{ShareAction, ShareCommand};
 use crate::command::{Command, PayloadRef, TransactionParticipant};
 use crate::offset::{Offset, Position};
-use crate::shared::format::CommitGroup;
+use crate::replica::format::CommitGroup;
 
 /// One line of a [`dump`].
 #[derive(Debug)]

@@ -17,7 +17,7 @@ use crate::files::{Directory, File, ReadFile};
 use crate::identity::JournalId;
 use crate::objects::location::ObjectLocation;
 use crate::offset::Position;
-use crate::shared::format::{CommitGroup, Entry, decode_entry};
+use crate::replica::format::{CommitGroup, Entry, decode_entry};
 
 /// The number of entries read from a bucket at once.
 const WINDOW_ENTRIES: u64 = 32;

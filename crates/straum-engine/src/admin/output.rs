@@ -25,9 +25,11 @@ use crate::files::names::{TEMP_SUFFIX, UNDO_FILE, sorted_segment_name, wal_segme
 use crate::identity::JournalId;
 use crate::offset::{Offset, Position};
 use crate::predecessor::{JournalEnd, Predecessor};
-use crate::shared::format::{encode_empty_entry, entry_checksum};
-use crate::shared::packing::{MAX_OBJECT_RANGES, payload_pointers};
-use crate::shared::segments::{DataObjectRange, ListedSegment, SEGMENT_LIST_REGISTER, SegmentList};
+use crate::replica::format::{encode_empty_entry, entry_checksum};
+use crate::replica::packing::{MAX_OBJECT_RANGES, payload_pointers};
+use crate::replica::segments::{
+    DataObjectRange, ListedSegment, SEGMENT_LIST_REGISTER, SegmentList,
+};
 use crate::sorted::file::SortedSegment;
 use crate::sorted::format::{SortedHeader, SortedTrailer};
 use crate::sorted::state_items::put_register;

@@ -16,8 +16,8 @@ use crate::files::names::{sorted_segment_name, wal_segment_name};
 use crate::objects::location::ObjectLocation;
 use crate::offset::Offset;
 use crate::predecessor::JournalEnd;
-use crate::shared::packing::payload_pointers;
-use crate::shared::segments::ListedSegment;
+use crate::replica::packing::payload_pointers;
+use crate::replica::segments::ListedSegment;
 
 /// The register that holds the position at which the last repair began.
 pub(super) const REPAIR_REGISTER: &str = "repair/position";

@@ -22,7 +22,7 @@ use crate::command::{
 };
 use crate::offset::{Offset, Position};
 use crate::predecessor::{EntryEffects, JournalEnd, LogEnd, log_name_crc};
-use crate::shared::format::Entry;
+use crate::replica::format::Entry;
 use crate::state::State;
 use crate::state::committed_offsets::{StoredOffset, split_offset_key};
 use crate::state::compacted_prefix::CompactedPrefix;

@@ -28,7 +28,7 @@ pub enum StoredEntry {
     Corrupt,
 }
 
-/// Blocking access to the bucket of a shared journal. Every method fails with the storage's error.
+/// Blocking access to the bucket of a cluster journal. Every method fails with the storage's error.
 #[expect(clippy::missing_errors_doc, reason = "stated once for all methods")]
 pub trait Bucket: BlockingObjectStore {
     /// Returns the key under which an object is stored, relative to the journal's prefix.
@@ -70,7 +70,7 @@ pub trait Bucket: BlockingObjectStore {
 pub enum Storage {
     /// The data directory of an [`Engine`](crate::Engine).
     Directory(Arc<RealFileSystem>),
-    /// The bucket of a shared journal.
+    /// The bucket of a cluster journal.
     Bucket(Arc<dyn Bucket>),
 }
 

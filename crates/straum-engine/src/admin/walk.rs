@@ -16,7 +16,7 @@ use crate::files::{Directory, ReadFile};
 use crate::objects::location::ObjectLocation;
 use crate::objects::{PayloadPointer, read_payloads};
 use crate::offset::Offset;
-use crate::shared::packing::payload_pointers;
+use crate::replica::packing::payload_pointers;
 use crate::sorted::file::{LogInSegment, SegmentReader, SortedSegment};
 use crate::sorted::format::{SLOTS_PER_BLOCK, StoredChunk};
 use crate::state::State;

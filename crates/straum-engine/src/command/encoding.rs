@@ -1,4 +1,4 @@
-//! Command encoding. It is the same on disk, in a shared journal and between replicas.
+//! Command encoding. It is the same on disk, in a cluster journal and between replicas.
 //!
 //! ```text
 //! command  = 1 log payload                             append one offset at the entry's time

@@ -100,7 +100,7 @@ pub(crate) fn validate_command(command: &Command<'_>) -> Result<(), Rejection> {
         Command::ExpireProducers(_) | Command::ExpireTransactionalIds(_) => Ok(()),
         Command::Share(command) => validate_share_command(command),
         Command::AppendRef(_) => {
-            Err(Rejection::Invalid("payload references are valid only in a shared journal"))
+            Err(Rejection::Invalid("payload references are valid only in a cluster journal"))
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Write batches, and their encoding in a shared journal.
+//! Write batches, and their encoding in a cluster journal.
 //!
 //! ```text
 //! write-batch = (9 conditions (register version){conditions} commands)? command{commands}
@@ -71,7 +71,7 @@ impl WriteBatch {
         self.conditions.push(Condition { register: register.into(), version });
     }
 
-    /// Lets the write batch use the disk space, or the capacity of a shared journal, that is
+    /// Lets the write batch use the disk space, or the capacity of a cluster journal, that is
     /// reserved for deletions. This is for small writes that are needed in order to free space,
     /// such as a shorter retention.
     pub fn allow_reserve(&mut self) {

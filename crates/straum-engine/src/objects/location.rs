@@ -1,4 +1,4 @@
-//! The locations of a shared journal's objects, and their object keys.
+//! The locations of a cluster journal's objects, and their object keys.
 
 use crate::offset::Position;
 

@@ -1,4 +1,4 @@
-//! Replica instances in a shared journal: which of their commit groups have been applied, and which
+//! Replica instances in a cluster journal: which of their commit groups have been applied, and which
 //! data objects those refer to.
 
 use std::collections::{BTreeMap, HashMap};

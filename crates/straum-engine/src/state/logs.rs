@@ -25,7 +25,7 @@ use crate::predecessor::{LogEnd, extend_append_checksum, log_name_crc};
 pub(crate) struct LogTable {
     slots: Vec<Option<LogSlot>>,
     /// The free slots. The lowest is reused first, so that slot assignment depends only on the
-    /// commands. It is therefore identical on all replicas of a shared journal, even after a
+    /// commands. It is therefore identical on all replicas of a cluster journal, even after a
     /// restart.
     free_slots: BinaryHeap<Reverse<u32>>,
     by_name: HashTable<NameEntry>,

@@ -1,4 +1,4 @@
-//! Deterministic simulation of a shared journal with data objects, on one thread and a virtual
+//! Deterministic simulation of a cluster journal with data objects, on one thread and a virtual
 //! clock. It injects lost responses, requests delayed by minutes, duplicates, errors, pauses and
 //! crashes. Every acknowledged write must appear exactly once, at its offset, on every replica.
 //!
@@ -12,7 +12,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use simulation::{FaultRates, Simulation};
 use store::InjectedBug;
-use straum_engine::shared::{ObjectLocation, ReplicaFailure};
+use straum_engine::replica::{ObjectLocation, ReplicaFailure};
 use straum_engine::{Append, Command, WriteBatch};
 
 use crate::common::{DELETE_TOPIC, PARTITIONS, PUT_TOPIC};

@@ -1,4 +1,4 @@
-//! Topics and write conditions in every storage mode: in memory, on disk and in a shared journal. A
+//! Topics and write conditions in every storage mode: in memory, on disk and in a cluster journal. A
 //! restart either replays the commands, or restores a sorted segment and rebuilds the per-topic
 //! indexes from it.
 
@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use straum_engine::files::FileSystem;
 use straum_engine::files::simulated::SimulatedFileSystem;
-use straum_engine::shared::{
+use straum_engine::replica::{
     Effect, GetResponse, ObjectStorageSettings, PacingSettings, Replica, ReplicaSettings, Snapshot,
 };
 use straum_engine::{
@@ -94,7 +94,7 @@ impl TestJournal for DiskJournal {
 }
 
 /// A single replica on object storage that responds immediately.
-struct SharedJournal {
+struct ClusterJournal {
     store: SimulatedStore,
     settings: ReplicaSettings,
     replica: Replica,
@@ -102,16 +102,16 @@ struct SharedJournal {
     changed_registers: Vec<Box<str>>,
 }
 
-impl SharedJournal {
+impl ClusterJournal {
     fn new(recovery_mode: RecoveryMode) -> Self {
         let store = SimulatedStore::default();
         let objects = ObjectStorageSettings {
             object_store: Arc::new(store.clone()),
-            profile: straum_engine::shared::JournalProfile::Bucket,
+            profile: straum_engine::replica::JournalProfile::Bucket,
             linger_ns: 0,
             retained_entries: 1 << 16,
             segment_bytes: if recovery_mode == RecoveryMode::Replay { u64::MAX } else { 50_000 },
-            segment_list_bytes: straum_engine::shared::MAX_SEGMENT_LIST_BYTES,
+            segment_list_bytes: straum_engine::replica::MAX_SEGMENT_LIST_BYTES,
         };
         let settings = ReplicaSettings {
             instance: 1 << 32,
@@ -167,7 +167,7 @@ impl SharedJournal {
     }
 }
 
-impl TestJournal for SharedJournal {
+impl TestJournal for ClusterJournal {
     fn engine(&self) -> &Engine<impl FileSystem> {
         self.replica.engine()
     }
@@ -193,7 +193,7 @@ impl TestJournal for SharedJournal {
 macro_rules! in_every_mode {
     ($test:ident) => {
         mod $test {
-            use super::{DiskJournal, Engine, RecoveryMode, SharedJournal};
+            use super::{ClusterJournal, DiskJournal, Engine, RecoveryMode};
 
             #[test]
             fn in_memory() {
@@ -208,8 +208,8 @@ macro_rules! in_every_mode {
 
             #[test]
             fn shared() {
-                super::$test(&mut SharedJournal::new(RecoveryMode::Replay));
-                super::$test(&mut SharedJournal::new(RecoveryMode::Restore));
+                super::$test(&mut ClusterJournal::new(RecoveryMode::Replay));
+                super::$test(&mut ClusterJournal::new(RecoveryMode::Restore));
             }
         }
     };
@@ -244,7 +244,7 @@ fn failed_condition_rejects_whole_write_batch(journal: &mut impl TestJournal) {
     let Outcome::RegisterSet(version) = journal.apply(put_topic("topic/t", 1, 1)) else { panic!() };
     let batch = |version| {
         let mut batch = WriteBatch::from(append(&unknown));
-        // In a shared journal this payload goes into a data object, and the write batch is
+        // In a cluster journal this payload goes into a data object, and the write batch is
         // re-encoded.
         batch.push_append(&Append::new(&log, b""), vec![7; 70_000].into());
         batch.push(&commit_offset("g", &log));
@@ -466,7 +466,7 @@ fn conflict_is_not_written_to_wal() {
 
 #[test]
 fn replica_reports_changed_topic_registers() {
-    let mut shared = SharedJournal::new(RecoveryMode::Replay);
+    let mut shared = ClusterJournal::new(RecoveryMode::Replay);
     let delete = |register| Command::DeleteTopic { register };
     let commands = [
         put_topic("topic/a", 1, 1),
@@ -501,14 +501,14 @@ fn reads_are_remote_only_from_object_storage() {
     }
     let on_disk = remote_before_and_after_sorting(&mut DiskJournal::new(RecoveryMode::Restore));
     assert_eq!(on_disk, [[false; 2]; 2]);
-    let mut shared = SharedJournal::new(RecoveryMode::Restore);
+    let mut shared = ClusterJournal::new(RecoveryMode::Restore);
     assert_eq!(remote_before_and_after_sorting(&mut shared), [[false; 2], [true; 2]]);
 }
 
 #[test]
 fn large_state_is_not_rewritten_for_a_trickle_of_writes() {
     let segments_beside = |producer_count| {
-        let mut journal = SharedJournal::new(RecoveryMode::Replay);
+        let mut journal = ClusterJournal::new(RecoveryMode::Replay);
         let producers = (0..=producer_count).map(|id| {
             let producer = Some(ProducerSequence { id, epoch: 0, first_sequence: 0 });
             Command::Append(Append { producer, ..Append::new("k", b"m") })

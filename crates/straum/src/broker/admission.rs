@@ -55,7 +55,7 @@ const MAX_UNCONFIRMED_BYTES: usize = 4 << 20;
 #[derive(Debug, Default)]
 pub(super) struct Admission {
     reserve: Reserve,
-    /// The proposals that a shared journal has yet to apply, each with its growth in bytes.
+    /// The proposals that a cluster journal has yet to apply, each with its growth in bytes.
     in_flight: BTreeMap<RequestToken, u64>,
     in_flight_bytes: u64,
     /// The last proposal that changes offsets, by [`group_bucket`].
@@ -151,7 +151,7 @@ fn group_bucket(group: &str) -> u16 {
 }
 
 impl Admission {
-    /// Records a write batch that is proposed to a shared journal.
+    /// Records a write batch that is proposed to a cluster journal.
     pub(super) fn begin(&mut self, token: RequestToken, batch: &WriteBatch, growth_bytes: u64) {
         self.in_flight.insert(token, growth_bytes);
         self.in_flight_bytes += growth_bytes;

@@ -17,7 +17,7 @@ use crate::broker::{
     check_conflict, run_completions,
 };
 use crate::cluster::history::JournalError;
-use crate::cluster::journal::{JournalProgress, SharedJournal};
+use crate::cluster::journal::{ClusterJournal, JournalProgress};
 use crate::cluster::membership::Membership;
 use crate::cluster::peer_connections::ControlMessage;
 use crate::metadata::registers::{BROKER_PREFIX, CLUSTER_ID, COORDINATOR_PREFIX, PEER_SECRET};
@@ -48,7 +48,7 @@ pub(super) type PendingRead =
 
 /// The state that only a clustered [`Broker`] has. Times are monotonic, in milliseconds.
 pub(super) struct ClusterState {
-    pub(super) journal: SharedJournal,
+    pub(super) journal: ClusterJournal,
     pub(super) membership: Membership,
     /// The proposals in flight.
     proposals: BTreeMap<RequestToken, ProposalRecipient>,
@@ -62,7 +62,7 @@ pub(super) struct ClusterState {
 }
 
 impl ClusterState {
-    pub(super) fn new(journal: SharedJournal, membership: Membership) -> Self {
+    pub(super) fn new(journal: ClusterJournal, membership: Membership) -> Self {
         let proposals = BTreeMap::new();
         let reads = BTreeMap::new();
         Self {

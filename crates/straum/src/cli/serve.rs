@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{env, io, path, process, thread};
 
-use straum_engine::shared::JournalProfile;
+use straum_engine::replica::JournalProfile;
 use straum_engine::{Now, OpenError, system};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
@@ -26,7 +26,7 @@ use crate::auth::oauth::{ExpectedClaims, OauthValidator};
 use crate::broker::handle::{BrokerExitReceiver, BrokerHandle};
 use crate::broker::{Broker, BrokerOptions, FatalError};
 use crate::cleaner::{compaction, producers, retention};
-use crate::cluster::journal::SharedJournal;
+use crate::cluster::journal::ClusterJournal;
 use crate::console::http::{self, ConsoleOptions};
 use crate::console::listeners::ListenerInfo;
 use crate::limits::memory::{
@@ -289,7 +289,7 @@ fn open_journal(
     url: &str,
     store: ClusterStorage,
     runtime: &Handle,
-) -> Result<(SharedJournal, Now), ServeError> {
+) -> Result<(ClusterJournal, Now), ServeError> {
     // Probe the bucket while the journal is being read.
     let probe = runtime.spawn({
         let objects = Arc::clone(&store.objects);
@@ -301,7 +301,7 @@ fn open_journal(
             Ok::<_, ProbeError>(Now { time_ms: time_ms?, ..system::now() })
         }
     });
-    let journal = SharedJournal::open(store, settings.linger_ms(), runtime.clone());
+    let journal = ClusterJournal::open(store, settings.linger_ms(), runtime.clone());
     let probed = runtime.block_on(probe).map_err(|error| ServeError::unusable(&url, error))?;
     let now = probed.map_err(|error| to_serve_error(settings, url, error.into()))?;
     let journal = journal.map_err(|error| match error {

@@ -3,14 +3,14 @@
 //! A replica takes an absent entry for the end of the journal. That is right only if the entry
 //! before it is the one that the replica applied, and no later entry exists.
 
-use straum_engine::shared::{
+use straum_engine::replica::{
     ChainFault, JournalEnd, ObjectLocation, ReplicaFailure, entry_checksum,
 };
 
 use crate::storage::cluster_storage::ClusterStorage;
 use crate::storage::journal_store::EntryLookup;
 
-/// The reason why a broker cannot follow the shared journal any further.
+/// The reason why a broker cannot follow the cluster journal any further.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JournalError {
     /// The storage has lost or changed something that the journal needs.

@@ -1,5 +1,5 @@
 //! The driver of a [`Replica`]: it performs the replica's I/O against the storage and other
-//! brokers. Nothing here blocks, except [`SharedJournal::open`].
+//! brokers. Nothing here blocks, except [`ClusterJournal::open`].
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, unbounded};
-use straum_engine::shared::{
+use straum_engine::replica::{
     AppliedChanges, ChainFault, Effect, GetResponse, JournalProfile, MAX_SEGMENT_LIST_BYTES,
     ObjectLocation, ObjectStorageSettings, PacingSettings, PutResponse, Replica, ReplicaFailure,
     ReplicaSettings, RewrittenSegments, SegmentListSize, Snapshot,
@@ -94,7 +94,7 @@ const MAX_HISTORY_CHECKS: usize = 6;
 /// Clients give up after 30 s by default (`request.timeout.ms`).
 const WRITE_TIMEOUT_NS: u64 = 25_000 * NANOS_PER_MS;
 
-/// The token of the barriers that [`SharedJournal::poll_for_new_entries`] sets.
+/// The token of the barriers that [`ClusterJournal::poll_for_new_entries`] sets.
 const REFRESH_TOKEN: RequestToken = 0;
 
 /// The completion of a storage request, or news of an inter-broker connection.
@@ -116,7 +116,7 @@ pub enum StorageEvent {
     PeerRefused(i32),
 }
 
-/// The progress since the last [`SharedJournal::poll`].
+/// The progress since the last [`ClusterJournal::poll`].
 #[derive(Debug)]
 pub struct JournalProgress {
     /// The changes made by the applied entries.
@@ -129,8 +129,8 @@ pub struct JournalProgress {
     pub refusing_peers: Vec<i32>,
 }
 
-/// One broker's replica of the shared journal. Times are in nanoseconds since it was opened.
-pub struct SharedJournal {
+/// One broker's replica of the cluster journal. Times are in nanoseconds since it was opened.
+pub struct ClusterJournal {
     replica: Replica,
     store: ClusterStorage,
     limits: StorageLimits,
@@ -176,7 +176,7 @@ pub struct SharedJournal {
     failure: Option<JournalError>,
 }
 
-impl SharedJournal {
+impl ClusterJournal {
     /// Opens the journal. It blocks until the newest snapshot is read; the entries after it are
     /// applied as the journal is polled.
     ///

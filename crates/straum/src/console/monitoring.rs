@@ -30,7 +30,7 @@ use crate::limits::memory::MemoryUsage;
 use crate::metrics::process::ProcessUsage;
 use crate::metrics::warnings::DROPPED_LINES;
 
-/// The timeout for a read on the broker thread. A slower broker is replaying the shared journal or
+/// The timeout for a read on the broker thread. A slower broker is replaying the cluster journal or
 /// is unhealthy.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::{Error, ObjectStoreExt};
 use straum_engine::admin::{Bucket, StoredEntry};
-use straum_engine::shared::{BlockingObjectStore, JournalEnd, ObjectLocation};
+use straum_engine::replica::{BlockingObjectStore, JournalEnd, ObjectLocation};
 use straum_engine::{Position, ReadError};
 
 use super::cluster_storage::ClusterStorage;

@@ -9,7 +9,7 @@ use futures_util::future::try_join_all;
 use object_store::path::Path;
 use object_store::{Error, ObjectStore, ObjectStoreExt};
 use quick_cache::{OptionsBuilder, Weighter};
-use straum_engine::shared::ObjectLocation;
+use straum_engine::replica::ObjectLocation;
 use tokio::sync::Semaphore;
 
 use super::disk_cache::DiskCache;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use object_store::PutMode;
 use straum_engine::Position;
-use straum_engine::shared::{JournalProfile, ObjectLocation};
+use straum_engine::replica::{JournalProfile, ObjectLocation};
 use tokio::runtime::Handle;
 
 use super::cache::{BlockCache, DATABASE_CACHE_BYTES};

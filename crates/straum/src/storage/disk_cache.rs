@@ -105,7 +105,7 @@ impl DiskCache {
 
 #[cfg(test)]
 mod tests {
-    use straum_engine::shared::ObjectLocation;
+    use straum_engine::replica::ObjectLocation;
 
     use super::*;
 

@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use object_store::Result;
 use straum_engine::Position;
 use straum_engine::admin::StoredEntry;
-use straum_engine::shared::{JournalEnd, ObjectLocation, PutResponse};
+use straum_engine::replica::{JournalEnd, ObjectLocation, PutResponse};
 
 /// The result of looking up an entry.
 #[derive(Clone, Debug)]

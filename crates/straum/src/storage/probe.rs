@@ -1,4 +1,4 @@
-//! Checks that object storage provides the guarantees that a shared journal needs: exactly one of
+//! Checks that object storage provides the guarantees that a cluster journal needs: exactly one of
 //! many concurrent creates wins, conditional puts are enforced, and reads see the latest write.
 //! Without them, records would be lost. With a journal in PostgreSQL, only the last is needed.
 
@@ -7,7 +7,7 @@ use std::fmt;
 use futures_util::future::join_all;
 use object_store::path::Path;
 use object_store::{Error, ObjectStoreExt, PutMode, PutPayload, UpdateVersion};
-use straum_engine::shared::FormatError;
+use straum_engine::replica::FormatError;
 
 use super::{Store, object_version};
 

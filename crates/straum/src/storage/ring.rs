@@ -18,7 +18,7 @@ use object_store::{
 };
 use straum_engine::Position;
 use straum_engine::admin::StoredEntry;
-use straum_engine::shared::{
+use straum_engine::replica::{
     FormatError, JournalEnd, ObjectLocation, PutResponse, entry_checksum, stated_entry_checksum,
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};

@@ -27,7 +27,7 @@ use straum::api::server::ServerState;
 use straum::broker::handle::BrokerHandle;
 use straum::broker::{Broker, BrokerOptions};
 use straum::cleaner::retention::RetentionEnforcer;
-use straum::cluster::journal::SharedJournal;
+use straum::cluster::journal::ClusterJournal;
 use straum::metadata::nodes::BrokerAddress;
 use straum::metadata::security_protocol::SecurityProtocol;
 use straum::metrics::Metrics;
@@ -90,7 +90,7 @@ impl ClusteredBroker {
         let faulty = Arc::clone(&store) as _;
         let runtime = Handle::current();
         let backend = Store::new(faulty, Path::default(), None, runtime.clone());
-        let open = || SharedJournal::open(ClusterStorage::in_bucket(backend), 5, runtime);
+        let open = || ClusterJournal::open(ClusterStorage::in_bucket(backend), 5, runtime);
         let journal = block_in_place(open).unwrap();
         let address = BrokerAddress {
             id: None,

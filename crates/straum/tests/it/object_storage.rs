@@ -1,4 +1,4 @@
-//! The object storage layer under the shared journal: reuse of entry slots, the conditional write
+//! The object storage layer under the cluster journal: reuse of entry slots, the conditional write
 //! probe, metrics and the disk cache.
 
 use std::fs;
@@ -19,7 +19,7 @@ use straum::storage::journal_store::EntryLookup;
 use straum::storage::probe::ProbeError;
 use straum::storage::ring::RING_ENTRIES;
 use straum_engine::JournalId;
-use straum_engine::shared::{
+use straum_engine::replica::{
     BlockingObjectStore, JournalEnd, ObjectLocation, PutResponse, encode_empty_entry,
 };
 use tempfile::TempDir;

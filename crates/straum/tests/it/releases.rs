@@ -22,7 +22,7 @@ use std::time::Duration;
 use straum::api::server::ServerState;
 use straum::broker::handle::BrokerHandle;
 use straum::broker::{Broker, BrokerOptions};
-use straum::cluster::journal::SharedJournal;
+use straum::cluster::journal::ClusterJournal;
 use straum::metadata::nodes::BrokerAddress;
 use straum::metadata::registers::{CONTINUATION_PREFIX, delete_register, set_register};
 use straum::metrics::Metrics;
@@ -123,9 +123,9 @@ impl Location {
     }
 }
 
-async fn open_journal(urls: &StorageUrls, if_empty: IfEmpty) -> SharedJournal {
+async fn open_journal(urls: &StorageUrls, if_empty: IfEmpty) -> ClusterJournal {
     let store = ClusterStorage::open(urls, if_empty, None, &Metrics::default()).await.unwrap();
-    block_in_place(|| SharedJournal::open(store, 0, Handle::current())).unwrap()
+    block_in_place(|| ClusterJournal::open(store, 0, Handle::current())).unwrap()
 }
 
 fn list(dir: &Path) -> Vec<PathBuf> {

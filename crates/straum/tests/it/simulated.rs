@@ -27,7 +27,7 @@ use straum::api::server::ServerState;
 use straum::broker::cluster_loop::ClusterLoop;
 use straum::broker::handle::BrokerHandle;
 use straum::broker::{Broker, BrokerOptions, FatalError};
-use straum::cluster::journal::SharedJournal;
+use straum::cluster::journal::ClusterJournal;
 use straum::metadata::nodes::BrokerAddress;
 use straum::metadata::registers;
 use straum::metadata::security_protocol::SecurityProtocol;
@@ -35,7 +35,7 @@ use straum::metadata::shards::Shard;
 use straum::metrics::Metrics;
 use straum::storage::Store;
 use straum::storage::cluster_storage::ClusterStorage;
-use straum_engine::shared::JournalProfile;
+use straum_engine::replica::JournalProfile;
 use straum_engine::{Now, WriteBatch};
 use tokio::runtime::{self, Runtime};
 use tokio::task::AbortHandle;
@@ -206,7 +206,7 @@ impl Simulation {
             storage.profile = database.profile;
             storage.journal = database.connect(&store);
         }
-        let journal = SharedJournal::open(storage, 5, runtime).unwrap();
+        let journal = ClusterJournal::open(storage, 5, runtime).unwrap();
         let address = BrokerAddress {
             id: None,
             host: "127.0.0.1".into(),

@@ -28,7 +28,7 @@ use straum::storage::cluster_storage::ClusterStorage;
 use straum::storage::probe::ProbeError;
 use straum::storage::requests::RetryingClient;
 use straum::storage::ring::Ring;
-use straum_engine::shared::{BlockingObjectStore, ObjectLocation};
+use straum_engine::replica::{BlockingObjectStore, ObjectLocation};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 

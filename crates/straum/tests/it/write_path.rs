@@ -42,7 +42,7 @@ use straum::metadata::credentials::{self, ScramCredential, ScramMechanism};
 use straum::metadata::{registers, topics};
 use straum::metrics::Metrics;
 use straum::storage::ring::SMALL_ENTRY_BYTES;
-use straum_engine::shared::JournalProfile;
+use straum_engine::replica::JournalProfile;
 use straum_engine::{Append, Engine, WriteBatch, partition_log, system};
 use tokio::runtime;
 use tokio::task::JoinHandle;

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::{fs, io};
 
 use straum_engine::admin::{Bucket, LogName, RecordFormat, Storage, StoredEntry, TransactionRole};
-use straum_engine::shared::{
+use straum_engine::replica::{
     BlockingObjectStore, Effect, GetResponse, JournalEnd, ObjectLocation, ObjectStorageSettings,
     PacingSettings, PutResponse, Replica, ReplicaSettings, Snapshot, entry_checksum,
 };
@@ -276,11 +276,11 @@ impl Location {
         };
         let objects = ObjectStorageSettings {
             object_store: Arc::clone(bucket) as _,
-            profile: straum_engine::shared::JournalProfile::Bucket,
+            profile: straum_engine::replica::JournalProfile::Bucket,
             linger_ns: 0,
             retained_entries: 64 * 12,
             segment_bytes: 1 << 20,
-            segment_list_bytes: straum_engine::shared::MAX_SEGMENT_LIST_BYTES,
+            segment_list_bytes: straum_engine::replica::MAX_SEGMENT_LIST_BYTES,
         };
         let snapshot = Snapshot::load_newest(&objects, bucket.list_segments().unwrap())
             .map_err(|error| error.to_string())?;
@@ -297,7 +297,7 @@ impl Location {
             None => Replica::new(&settings, 0),
         };
         replica.set_time(0, system::now().time_ms);
-        let mut shared = SharedJournal { replica, bucket: Arc::clone(bucket), now_ns: 0 };
+        let mut shared = ClusterJournal { replica, bucket: Arc::clone(bucket), now_ns: 0 };
         shared.run()?;
         let end = shared.replica.journal_end();
         let has_last_entry = end.position.checked_sub(1).is_none_or(|last| {
@@ -314,13 +314,13 @@ impl Location {
     }
 }
 
-pub(super) struct SharedJournal {
+pub(super) struct ClusterJournal {
     replica: Replica,
     bucket: Arc<MemoryBucket>,
     now_ns: u64,
 }
 
-impl SharedJournal {
+impl ClusterJournal {
     /// Performs the replica's I/O until it is idle, and returns the outcomes.
     fn run(&mut self) -> Result<Vec<Outcome>, String> {
         let mut outcomes = Vec::new();
@@ -361,7 +361,7 @@ impl SharedJournal {
 
 pub(super) enum Journal {
     Disk(Box<Engine>),
-    Shared(Box<SharedJournal>),
+    Shared(Box<ClusterJournal>),
 }
 
 /// A log's name and an offset.
@@ -422,7 +422,7 @@ impl Journal {
         self.try_write(commands).unwrap()
     }
 
-    /// Like [`write`](Self::write), but returns the failure of a shared journal.
+    /// Like [`write`](Self::write), but returns the failure of a cluster journal.
     pub(super) fn try_write(&mut self, commands: &[Command<'_>]) -> Result<Vec<Outcome>, String> {
         let mut batch = WriteBatch::default();
         for command in commands {
@@ -444,7 +444,7 @@ impl Journal {
         }
     }
 
-    /// Writes several write batches as one entry of a shared journal.
+    /// Writes several write batches as one entry of a cluster journal.
     pub(super) fn write_batches(&mut self, batches: impl Iterator<Item = WriteBatch>) {
         let Self::Shared(shared) = self else { unreachable!() };
         for (token, batch) in (1..).zip(batches) {
@@ -479,7 +479,7 @@ impl Journal {
         }
     }
 
-    /// Runs the next rewrite of a shared journal.
+    /// Runs the next rewrite of a cluster journal.
     pub(super) fn rewrite_segment(&mut self) {
         if let Self::Shared(shared) = self
             && let Some(rewritten) =
@@ -535,7 +535,7 @@ impl Journal {
         }
     }
 
-    /// Returns the keys of a shared journal's listed segments.
+    /// Returns the keys of a cluster journal's listed segments.
     pub(super) fn listed_segments(&self) -> Vec<String> {
         let Self::Shared(shared) = self else { unreachable!() };
         shared.replica.listed_segments().map(ObjectLocation::object_key).collect()

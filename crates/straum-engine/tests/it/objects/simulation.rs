@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use fastrand::Rng;
-use straum_engine::shared::{
+use straum_engine::replica::{
     Effect, GetResponse, MAX_SEGMENT_LIST_BYTES, ObjectLocation, ObjectStorageSettings,
     PacingSettings, Peer, PutResponse, Replica, ReplicaFailure, ReplicaOutput, ReplicaSettings,
     SegmentRewriteJob, Snapshot,
@@ -243,7 +243,7 @@ impl Simulation {
         self.last_instance += 1;
         let objects = ObjectStorageSettings {
             object_store: Arc::new(self.store.clone()),
-            profile: straum_engine::shared::JournalProfile::Bucket,
+            profile: straum_engine::replica::JournalProfile::Bucket,
             linger_ns: 20 * MS,
             retained_entries: RETAINED_ENTRIES,
             segment_bytes: 200_000,

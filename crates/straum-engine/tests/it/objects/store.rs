@@ -5,7 +5,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use straum_engine::shared::{BlockingObjectStore, ObjectLocation, PutResponse};
+use straum_engine::replica::{BlockingObjectStore, ObjectLocation, PutResponse};
 use straum_engine::{Position, ReadError};
 
 /// The number of entries that the store retains.

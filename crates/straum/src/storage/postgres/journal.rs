@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use object_store::Result;
 use straum_engine::Position;
 use straum_engine::admin::StoredEntry;
-use straum_engine::shared::{JournalEnd, ObjectLocation, PutResponse, entry_checksum};
+use straum_engine::replica::{JournalEnd, ObjectLocation, PutResponse, entry_checksum};
 use tokio::sync::{oneshot, watch};
 use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;

@@ -19,7 +19,7 @@ use straum::cluster::history::JournalError;
 use straum::metadata::registers::set_register;
 use straum::storage::journal_store::{EntryLookup, JournalStore};
 use straum_engine::admin::StoredEntry;
-use straum_engine::shared::{
+use straum_engine::replica::{
     JournalEnd, JournalProfile, ObjectLocation, PutResponse, entry_checksum,
 };
 use straum_engine::{

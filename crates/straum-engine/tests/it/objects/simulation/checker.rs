@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use straum_engine::shared::ObjectLocation;
+use straum_engine::replica::ObjectLocation;
 use straum_engine::{COMPACTED_PREFIX, Offset, ReadBudget};
 
 use super::compaction::{self, message_key};

@@ -1,6 +1,6 @@
 //! Client operations, segment rewriting and garbage collection.
 
-use straum_engine::shared::ObjectLocation;
+use straum_engine::replica::ObjectLocation;
 use straum_engine::{Append, Command, Offset, ReadBudget, ReadError, Rejection, WriteBatch};
 
 use super::{

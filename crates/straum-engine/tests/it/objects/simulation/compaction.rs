@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
-use straum_engine::shared::Replica;
+use straum_engine::replica::Replica;
 use straum_engine::{
     Append, COMPACTED_PREFIX, Command, LogBounds, Offset, Outcome, Payload, ReadBudget,
 };

@@ -1,4 +1,4 @@
-//! The shared journal: one journal that many replicas write to, on any store that supports
+//! The cluster journal: one journal that many replicas write to, on any store that supports
 //! put-if-absent. A [`Replica`] is one process's view of it, written as a state machine: inputs are
 //! method calls, and [`Replica::poll`] returns all outputs. It performs no I/O and has no clock.
 //! Its caller, the **driver**, performs the I/O and passes the time with every input and a random
@@ -147,7 +147,7 @@ enum NextAction {
     Forward(u64, Peer),
 }
 
-/// One process's view of a shared journal.
+/// One process's view of a cluster journal.
 #[derive(Debug)]
 pub struct Replica {
     profile: JournalProfile,

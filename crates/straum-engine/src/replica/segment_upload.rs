@@ -217,7 +217,7 @@ mod tests {
     use crate::command::Append;
     use crate::identity::JournalId;
     use crate::objects::InMemoryObjectStore;
-    use crate::shared::{
+    use crate::replica::{
         Effect, GetResponse, JournalProfile, MAX_SEGMENT_LIST_BYTES, ObjectStorageSettings,
         PacingSettings, Peer, ReplicaSettings,
     };

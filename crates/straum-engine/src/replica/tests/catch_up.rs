@@ -3,8 +3,8 @@
 use super::simulation::{HOP_NS, Packet, Simulation};
 use crate::identity::JournalId;
 use crate::objects::location::ObjectLocation;
-use crate::shared::format::{PeerMessage, decode_entry, encode_entry, encode_run};
-use crate::shared::{MILLISECOND_NS, Peer};
+use crate::replica::format::{PeerMessage, decode_entry, encode_entry, encode_run};
+use crate::replica::{MILLISECOND_NS, Peer};
 
 #[test]
 fn replica_is_ready_after_applying_existing_entries() {

@@ -1,4 +1,4 @@
-//! The encoding of the shared journal's objects and peer messages. Decoding never panics: invalid
+//! The encoding of the cluster journal's objects and peer messages. Decoding never panics: invalid
 //! input yields a [`FormatError`].
 //!
 //! ```text

@@ -3,7 +3,7 @@
 use super::simulation::{Packet, Simulation};
 use crate::command::{Append, Command, OffsetCommitMode, Outcome};
 use crate::objects::location::ObjectLocation;
-use crate::shared::{
+use crate::replica::{
     GetResponse, MAX_REQUEST_BYTES, MILLISECOND_NS, Peer, PutResponse, ReplicaFailure,
 };
 

@@ -1,8 +1,8 @@
 //! Message counts and latency.
 
 use super::simulation::{HOP_NS, Packet, Simulation};
-use crate::shared::MILLISECOND_NS;
-use crate::shared::RequestToken;
+use crate::replica::MILLISECOND_NS;
+use crate::replica::RequestToken;
 
 /// Runs closed-loop clients on every replica, and returns the number of completed requests.
 fn run_closed_loop_clients(sim: &mut Simulation, per_replica: u64, duration_ms: u64) -> usize {

@@ -12,7 +12,7 @@ use crate::chunk::{Chunk, ChunkCursor};
 use crate::errors::ReadError;
 use crate::objects::location::ObjectLocation;
 use crate::objects::{BlockingObjectStore, InMemorySegment, PayloadPointer, read_payloads};
-use crate::shared::segments::DataObjectRange;
+use crate::replica::segments::DataObjectRange;
 use crate::sorted::file::{SegmentReader, SortedSegment};
 use crate::sorted::merging::{LogStartLookup, SegmentMerge};
 use crate::sorted::writer::SegmentWriter;
@@ -322,7 +322,7 @@ mod tests {
     use crate::identity::JournalId;
     use crate::objects::{InMemoryObjectStore, ObjectColdStorage};
     use crate::read::{ColdLogId, ColdStorage};
-    use crate::shared::segments::encode_segment;
+    use crate::replica::segments::encode_segment;
     use crate::sorted::format::SortedHeader;
     use crate::sorted::merging::log_start_lookup;
     use crate::state::State;

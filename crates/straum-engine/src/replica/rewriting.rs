@@ -514,7 +514,7 @@ mod tests {
     use crate::identity::JournalId;
     use crate::objects::InMemoryObjectStore;
     use crate::predecessor::JournalEnd;
-    use crate::shared::segments::encode_segment;
+    use crate::replica::segments::encode_segment;
     use crate::sorted::format::SortedHeader;
     use crate::state::State;
 

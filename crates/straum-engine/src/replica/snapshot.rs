@@ -1,4 +1,4 @@
-//! The snapshot from which a replica starts: the newest sorted segment of a shared journal.
+//! The snapshot from which a replica starts: the newest sorted segment of a cluster journal.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::objects::location::ObjectLocation;
 use crate::sorted::file::SortedSegment;
 use crate::state::State;
 
-/// The state of a shared journal at a position.
+/// The state of a cluster journal at a position.
 #[derive(Debug)]
 pub struct Snapshot {
     pub(super) identity: JournalId,

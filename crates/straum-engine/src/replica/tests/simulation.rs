@@ -10,9 +10,9 @@ use crate::identity::JournalId;
 use crate::objects::InMemoryObjectStore;
 use crate::objects::location::ObjectLocation;
 use crate::offset::{Offset, Position};
-use crate::shared::RequestToken;
-use crate::shared::format::PeerMessage;
-use crate::shared::{
+use crate::replica::RequestToken;
+use crate::replica::format::PeerMessage;
+use crate::replica::{
     Effect, GetResponse, MILLISECOND_NS, ObjectStorageSettings, PacingSettings, Peer, PutResponse,
     Replica, ReplicaSettings,
 };
@@ -143,11 +143,11 @@ impl Simulation {
         };
         let objects = self.linger_ns.map(|linger_ns| ObjectStorageSettings {
             object_store: Arc::new(InMemoryObjectStore::default()),
-            profile: crate::shared::JournalProfile::Bucket,
+            profile: crate::replica::JournalProfile::Bucket,
             linger_ns,
             retained_entries: 1 << 16,
             segment_bytes: 16 << 20,
-            segment_list_bytes: crate::shared::MAX_SEGMENT_LIST_BYTES,
+            segment_list_bytes: crate::replica::MAX_SEGMENT_LIST_BYTES,
         });
         let identity = JournalId::new([u8::try_from(self.last_instance).unwrap(); 16]);
         let settings = ReplicaSettings {
@@ -301,7 +301,7 @@ impl Simulation {
 
     /// Fills the store with entries and runs from another instance.
     pub(super) fn prefill_journal(&mut self, entries: u64) {
-        use crate::shared::format::{CommitGroup, encode_entry, encode_run};
+        use crate::replica::format::{CommitGroup, encode_entry, encode_run};
         let identity = JournalId::new([77; 16]);
         let mut run: Vec<Arc<[u8]>> = Vec::new();
         let mut predecessor = crate::predecessor::Predecessor::default();
@@ -313,7 +313,7 @@ impl Simulation {
             let group = CommitGroup { instance: 77, number: position + 1, body: &body }.to_bytes();
             let entry: Arc<[u8]> =
                 encode_entry(&identity, position, 5, predecessor, [&*group]).into();
-            predecessor.checksum = crate::shared::entry_checksum(&entry, position).unwrap();
+            predecessor.checksum = crate::replica::entry_checksum(&entry, position).unwrap();
             self.store.insert(ObjectLocation::Entry(position), Arc::clone(&entry));
             run.push(entry);
             if run.len() == 64 {

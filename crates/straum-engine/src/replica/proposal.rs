@@ -125,7 +125,7 @@ impl Proposal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shared::SECOND_NS;
+    use crate::replica::SECOND_NS;
 
     #[test]
     fn put_of_a_large_entry_is_not_repeated_while_it_may_be_uploading() {

@@ -324,7 +324,7 @@ impl EntryFetcher {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shared::SECOND_NS;
+    use crate::replica::SECOND_NS;
 
     /// A paused replica resumes, and its peers announce entries far beyond those that it lacks.
     #[test]

@@ -1,4 +1,4 @@
-//! The sorted segments of a shared journal, which hold its older payloads and serve as snapshots.
+//! The sorted segments of a cluster journal, which hold its older payloads and serve as snapshots.
 //!
 //! All replicas freeze their state at the same positions, determined by the journal alone, and
 //! build a segment from it. One replica uploads the segment and then adds it to the segment list,
