@@ -43,7 +43,7 @@ use crate::cluster::history::JournalError;
 use crate::cluster::journal::ClusterJournal;
 use crate::cluster::membership::{DuplicateAddress, Membership, registered_cluster_versions};
 use crate::groups::coordinator::{GroupCoordinator, LoadedShard};
-use crate::limits::shares::MemoryShares;
+use crate::limits::allotments::MemoryAllotments;
 use crate::metadata::acls::AclOptions;
 use crate::metadata::clients::Client;
 use crate::metadata::cluster_name::{self, ClusterNameMismatch};
@@ -198,7 +198,7 @@ pub struct BrokerOptions {
     /// The node id; `None` for the default.
     pub node_id: Option<i32>,
     /// The memory budget.
-    pub memory: MemoryShares,
+    pub memory: MemoryAllotments,
     /// The supported cluster versions. Only tests differ from the default, to act as a later release.
     pub cluster_versions: SupportedVersions,
 }

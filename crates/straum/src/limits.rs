@@ -1,11 +1,11 @@
 //! Broker-wide limits on the memory, threads, bandwidth and connections that clients can use.
 
+pub mod allotments;
 pub mod backlog;
 pub mod connections;
 pub mod memory;
 pub mod per_user;
 pub mod rate_meters;
-pub mod shares;
 pub mod turns;
 
 use std::sync::Arc;

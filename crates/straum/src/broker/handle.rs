@@ -25,7 +25,7 @@ use crate::broker::{
     Broker, CompletionCallback, JournalBackend, ProposalRecipient, WriteError, WriteResult,
 };
 use crate::cluster::handshake::{self, ClusterSecret};
-use crate::limits::shares::MemoryShares;
+use crate::limits::allotments::MemoryAllotments;
 use crate::metadata::cluster_version::SupportedVersions;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::LeaderHints;
@@ -114,7 +114,7 @@ pub struct BrokerHandle {
     jobs: Sender<Job>,
     published: watch::Receiver<PublishedImage>,
     health: Arc<StorageHealth>,
-    memory: MemoryShares,
+    memory: MemoryAllotments,
     cluster_versions: SupportedVersions,
 }
 
@@ -218,7 +218,7 @@ impl BrokerHandle {
     }
 
     /// Returns the broker's memory budget.
-    pub fn memory(&self) -> MemoryShares {
+    pub fn memory(&self) -> MemoryAllotments {
         self.memory
     }
 

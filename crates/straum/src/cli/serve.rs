@@ -29,10 +29,10 @@ use crate::cleaner::{compaction, producers, retention};
 use crate::cluster::journal::ClusterJournal;
 use crate::console::http::{self, ConsoleOptions};
 use crate::console::listeners::ListenerInfo;
+use crate::limits::allotments::MemoryAllotments;
 use crate::limits::memory::{
     CONNECTION_BYTES, HEAP_CHECK_INTERVAL, MemoryBudget, READ_THREAD_BYTES, TLS_CONNECTION_BYTES,
 };
-use crate::limits::shares::MemoryShares;
 use crate::metadata::acls::AclOptions;
 use crate::metadata::cluster_version::SupportedVersions;
 use crate::metadata::config_defs::CLEANER_ENABLE;
@@ -174,7 +174,7 @@ fn start_and_serve(settings: &Settings, heap_bytes: fn() -> usize) -> Result<(),
 /// Logs the memory budget, and returns how many of the requested connections fit within it.
 fn fit_connections_to_memory(
     requested: u32,
-    memory: MemoryShares,
+    memory: MemoryAllotments,
     listeners: &[BoundListener],
 ) -> u32 {
     let has_tls = listeners.iter().any(|bound| bound.listener.tls.is_some());

@@ -13,7 +13,7 @@ use clap::{ArgAction, ArgMatches, Args, FromArgMatches};
 
 use super::client_auth::ClientAuthSetting;
 use super::config_options::ConfigOptions;
-use crate::limits::shares::{MIN_MEMORY_BYTES, MemoryShares};
+use crate::limits::allotments::{MIN_MEMORY_BYTES, MemoryAllotments};
 use crate::metadata::cluster_name;
 use crate::metadata::security_protocol::{SecurityProtocol, UnknownSecurityProtocol};
 use crate::net::principal_mapping::PrincipalMapping;
@@ -381,9 +381,11 @@ impl Settings {
             .transpose()
     }
 
-    pub(super) fn memory(&self) -> MemoryShares {
-        self.memory
-            .map_or_else(|| MemoryShares::from_cgroup(self.store.is_some()), MemoryShares::new)
+    pub(super) fn memory(&self) -> MemoryAllotments {
+        self.memory.map_or_else(
+            || MemoryAllotments::from_cgroup(self.store.is_some()),
+            MemoryAllotments::new,
+        )
     }
 
     pub(super) fn uses_memory_store(&self) -> bool {

@@ -19,8 +19,8 @@ use kafka_protocol::messages::{
 use straum::api::server::ServerState;
 use straum::api::session::Session;
 use straum::broker::BrokerOptions;
+use straum::limits::allotments::{MIN_MEMORY_BYTES, MemoryAllotments};
 use straum::limits::memory::{CONNECTION_BYTES, READ_THREAD_BYTES};
-use straum::limits::shares::{MIN_MEMORY_BYTES, MemoryShares};
 use straum::metadata::image::MetadataImage;
 use straum::metadata::registers::set_register;
 use straum::net::connection;
@@ -46,7 +46,7 @@ use crate::simulated::requests::{
 const TIMEOUT: Duration = Duration::from_secs(40);
 
 pub(crate) fn small_server() -> Arc<ServerState> {
-    let memory = MemoryShares::new(MIN_MEMORY_BYTES);
+    let memory = MemoryAllotments::new(MIN_MEMORY_BYTES);
     start_server(Engine::in_memory(), BrokerOptions { memory, ..BrokerOptions::default() }).0
 }
 

@@ -19,9 +19,9 @@ const BASELINE_BYTES: usize = 24 * MIB;
 /// Storage has no use for more memory than this, in bytes.
 const MAX_STORAGE_BYTES: usize = 192 * MIB;
 
-/// The shares of the memory budget, in bytes. Clients can fill each share, but not exceed it.
+/// The allotments of the memory budget, in bytes. Clients can fill each allotment, but not exceed it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MemoryShares {
+pub struct MemoryAllotments {
     /// The whole budget.
     pub total_bytes: usize,
     /// Recent records, write buffers and caches.
@@ -34,7 +34,7 @@ pub struct MemoryShares {
     pub clients_bytes: usize,
 }
 
-impl MemoryShares {
+impl MemoryAllotments {
     /// Divides a budget. One below [`MIN_MEMORY_BYTES`] is raised to it.
     pub fn new(total_bytes: usize) -> Self {
         let total_bytes = total_bytes.max(MIN_MEMORY_BYTES);
@@ -45,7 +45,7 @@ impl MemoryShares {
         Self { total_bytes, storage_bytes, state_bytes, groups_bytes, clients_bytes }
     }
 
-    /// Returns the sum of the shares, in bytes.
+    /// Returns the sum of the allotments, in bytes.
     pub fn heap_bytes(&self) -> usize {
         self.total_bytes - BASELINE_BYTES
     }
@@ -63,7 +63,7 @@ impl MemoryShares {
 
     /// Divides three quarters of this process's cgroup limit, or 1 GiB if it has none. The cgroup
     /// also pays for socket buffers and the page cache. A clustered broker divides only half, because
-    /// no share covers its snapshots, or the writes that wait for a stalled upload.
+    /// no allotment covers its snapshots, or the writes that wait for a stalled upload.
     pub fn from_cgroup(is_clustered: bool) -> Self {
         let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         let limit_bytes = cgroup_limit_bytes(&cgroups, Path::new("/sys/fs/cgroup"));
@@ -72,7 +72,7 @@ impl MemoryShares {
     }
 }
 
-impl Default for MemoryShares {
+impl Default for MemoryAllotments {
     fn default() -> Self {
         Self::new(DEFAULT_MEMORY_BYTES)
     }
