@@ -4,8 +4,8 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use straum::protocol::batch::{HEADER_BYTES, put_prefix, validate, with_append_time};
-use straum::protocol::records::{RecordIter, decompress, validate_records};
+use straum_protocol::batch::{HEADER_BYTES, put_prefix, validate, with_append_time};
+use straum_protocol::records::{RecordIter, decompress, validate_records};
 
 fuzz_target!(|input: &[u8]| {
     validate(input).ok();

@@ -10,14 +10,14 @@
 use std::sync::{Arc, LazyLock};
 
 use libfuzzer_sys::fuzz_target;
-use straum::api::APIS;
-use straum::api::server::ServerState;
-use straum::api::session::Session;
-use straum::broker::handle::BrokerHandle;
-use straum::broker::{Broker, BrokerOptions};
-use straum::metrics::Metrics;
-use straum::net::connection::serve;
-use straum::net::listener::{ListenerConfig, anonymous_client};
+use straum_broker::api::APIS;
+use straum_broker::api::server::ServerState;
+use straum_broker::api::session::Session;
+use straum_broker::broker::handle::BrokerHandle;
+use straum_broker::broker::{Broker, BrokerOptions};
+use straum_broker::metrics::Metrics;
+use straum_broker::net::connection::serve;
+use straum_broker::net::listener::{ListenerConfig, anonymous_client};
 use straum_engine::{Engine, system};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex, split};
 use tokio::runtime::{Builder, Runtime};

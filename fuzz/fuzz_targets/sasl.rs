@@ -7,10 +7,10 @@
 use std::sync::LazyLock;
 
 use libfuzzer_sys::fuzz_target;
-use straum::auth::oauth::{self, ExpectedClaims, OauthValidator};
-use straum::auth::plain;
-use straum::auth::scram::ClientFirstMessage;
-use straum::metadata::credentials::{ScramCredential, ScramMechanism};
+use straum_broker::auth::oauth::{self, ExpectedClaims, OauthValidator};
+use straum_broker::auth::plain;
+use straum_broker::auth::scram::ClientFirstMessage;
+use straum_protocol::scram::{ScramCredential, ScramMechanism};
 
 /// The public key from RFC 8037, as a JWKS.
 const JWKS: &[u8] = br#"{"keys": [{"kty": "OKP", "crv": "Ed25519", "x": "11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"}]}"#;

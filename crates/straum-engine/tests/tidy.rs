@@ -12,9 +12,19 @@ const ENGINE_LAYERS: &str = "admin options replica engine disk objects sorted st
                              lock platform";
 
 /// The broker's modules, from the top layer down.
-const BROKER_LAYERS: &str = "cli testing console client net api auth cleaner shares transactions \
-                             broker cluster groups storage audit metadata limits protocol metrics \
-                             schema_registry crypto convert";
+const BROKER_LAYERS: &str = "testing local net api auth background broker cluster groups audit \
+                             metadata limits metrics";
+
+/// The crates that make up the `straum` binary, apart from the engine.
+const SERVER_CRATES: [&str; 7] = [
+    "straum",
+    "straum-broker",
+    "straum-client",
+    "straum-console",
+    "straum-decode",
+    "straum-protocol",
+    "straum-storage",
+];
 
 fn crates_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().into()
@@ -33,6 +43,11 @@ fn rust_files(dir: impl AsRef<Path>) -> Vec<(PathBuf, String)> {
         }
     }
     files
+}
+
+/// Returns the path and the text of every source file of [`SERVER_CRATES`].
+fn server_files() -> impl Iterator<Item = (PathBuf, String)> {
+    SERVER_CRATES.into_iter().flat_map(|name| rust_files(format!("{name}/src")))
 }
 
 fn without_unit_tests(text: &str) -> &str {
@@ -109,16 +124,16 @@ fn engine_imports_point_downwards() {
 
 #[test]
 fn broker_imports_point_downwards() {
-    assert_imports_point_downwards("straum", BROKER_LAYERS);
+    assert_imports_point_downwards("straum-broker", BROKER_LAYERS);
 }
 
 /// `Authorizer` looks up topics and checks permissions in one step, so a handler cannot forget to.
 #[test]
 fn handlers_look_up_topics_only_through_the_authorizer() {
-    assert_used("straum/src/metadata", &["fn topic(", "fn topic_by_id(", "fn topics_from<"]);
+    assert_used("straum-broker/src/metadata", &["fn topic(", "fn topic_by_id(", "fn topics_from<"]);
     for image in ["image", "image()"] {
         for lookup in ["topic", "topic_by_id", "topics_from"] {
-            assert_absent("straum/src/api", &[&format!("{image}.{lookup}(")], &[]);
+            assert_absent("straum-broker/src/api", &[&format!("{image}.{lookup}(")], &[]);
         }
     }
 }
@@ -127,15 +142,15 @@ fn handlers_look_up_topics_only_through_the_authorizer() {
 #[test]
 fn handlers_and_connections_neither_know_the_storage_mode_nor_mutate_the_broker() {
     let forbidden = ["membership(", "ClusterJournal", "is_clustered", "&mut Broker"];
-    assert_used("straum/src", &forbidden);
+    assert_used("straum-broker/src", &forbidden);
     for module in ["api", "auth", "net"] {
-        assert_absent(&format!("straum/src/{module}"), &forbidden, &[]);
+        assert_absent(&format!("straum-broker/src/{module}"), &forbidden, &[]);
     }
 }
 
 #[test]
 fn broker_errors_are_typed() {
-    for (path, text) in rust_files("straum/src") {
+    for (path, text) in server_files() {
         for line in without_unit_tests(&text).lines() {
             let is_untyped = line.contains("Result<") && line.contains(", String>");
             assert!(!is_untyped, "{}: {line}", path.display());
@@ -146,7 +161,7 @@ fn broker_errors_are_typed() {
 /// Operators search for a log message, and filter by its fields.
 #[test]
 fn broker_log_messages_are_constant() {
-    for (path, text) in rust_files("straum/src") {
+    for (path, text) in server_files() {
         for level in ["error!(", "warn!(", "info!(", "debug!("] {
             for call in without_unit_tests(&text).split(level).skip(1) {
                 // The message is the first string that is an argument of its own.
@@ -174,9 +189,9 @@ fn every_file_starts_with_a_module_comment() {
 /// Returns the names in a crate's `[dependencies]`.
 fn dependencies(crate_name: &str) -> Vec<String> {
     let manifest = fs::read_to_string(crates_dir().join(crate_name).join("Cargo.toml")).unwrap();
-    let section = manifest.split_once("[dependencies]\n").unwrap().1;
+    let section = manifest.split_once("[dependencies]\n").map_or("", |(_, rest)| rest);
     let lines = section.lines().take_while(|line| !line.starts_with('['));
-    lines.filter_map(|line| Some(line.split_once([' ', '='])?.0.to_owned())).collect()
+    lines.filter_map(|line| Some(line.split_once([' ', '.'])?.0.to_owned())).collect()
 }
 
 #[test]
@@ -211,29 +226,38 @@ fn replica_performs_no_io() {
     assert_eq!(forbidden.iter().find(|code| root.contains(**code)), None);
 }
 
-/// The checker and the load generator must share no code with what they test.
+/// The compiler enforces the graph that `ARCHITECTURE.md` draws; this test keeps edges from being
+/// added to it. The checker and the load generator must share no code with what they test.
 #[test]
-fn only_the_broker_and_the_node_depend_on_another_crate() {
-    let entries = fs::read_dir(crates_dir()).unwrap();
-    let names: Vec<_> =
-        entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
-    let mut edges = Vec::new();
-    for name in &names {
-        let internal = dependencies(name).into_iter().filter(|other| names.contains(other));
-        edges.extend(internal.map(|other| format!("{name} -> {other}")));
+fn crates_depend_on_each_other_only_as_designed() {
+    for entry in fs::read_dir(crates_dir()).unwrap() {
+        let name = entry.unwrap().file_name().into_string().unwrap();
+        let expected: &[&str] = match name.as_str() {
+            "straum" => &["broker", "client", "console", "decode", "engine", "protocol", "storage"],
+            "straum-console" => &["broker", "client", "decode", "engine", "protocol"],
+            "straum-broker" => &["engine", "protocol", "storage"],
+            "straum-client" | "straum-storage" => &["engine", "protocol"],
+            "straum-decode" => &["protocol"],
+            "straum-protocol" | "maelstrom-kafka" => &["engine"],
+            _ => &[],
+        };
+        let all = dependencies(&name);
+        let internal = all.iter().filter_map(|other| other.strip_prefix("straum-"));
+        assert_eq!(internal.collect::<Vec<_>>(), expected, "{name}");
     }
-    edges.sort_unstable();
-    assert_eq!(edges, ["maelstrom-kafka -> straum-engine", "straum -> straum-engine"]);
 }
 
 #[test]
 fn every_dependency_has_a_reason() {
-    for entry in fs::read_dir(crates_dir()).unwrap() {
-        let manifest = fs::read_to_string(entry.unwrap().path().join("Cargo.toml")).unwrap();
+    let crates = fs::read_dir(crates_dir()).unwrap().map(|entry| entry.unwrap().path());
+    for dir in crates.chain([crates_dir().join("..")]) {
+        let manifest = fs::read_to_string(dir.join("Cargo.toml")).unwrap();
         let sections = manifest.split("\n[").filter(|section| section.contains("dependencies]\n"));
         let lines = sections.flat_map(|section| section.lines().skip(1));
         for line in lines.filter(|line| line.contains(" = ")) {
-            assert!(line.contains("path = ") || line.contains(" # "), "{line}");
+            // The reason for a dependency of the workspace is in the root's manifest.
+            let needs_reason = !line.contains("path = ") && !line.contains(".workspace = true");
+            assert!(!needs_reason || line.contains(" # "), "{line}");
         }
     }
 }

@@ -21,11 +21,9 @@ use std::ffi::OsString;
 use std::io::{self, Write};
 use std::process::ExitCode;
 
+use admin::{AdminArgs, acl, cluster, group, manual, quota, topic, user};
 use clap::{CommandFactory, FromArgMatches, Parser};
 use clap_complete::Shell;
-
-use admin::{AdminArgs, acl, cluster, group, manual, quota, topic, user};
-
 pub use doctor::DoctorArgs;
 pub use settings::Settings;
 pub use storage::StorageArgs;

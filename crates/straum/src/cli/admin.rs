@@ -18,11 +18,11 @@ use std::io;
 use std::process::ExitCode;
 
 use kafka_protocol::error::ResponseError;
+use output::Output;
+use straum_client::Client;
+use straum_client::error::ClientError;
 
 use super::client_options::{ClientOptions, OptionsError, bootstrap_servers};
-use crate::client::Client;
-use crate::client::error::ClientError;
-use output::Output;
 
 /// The end of each admin command's help.
 const REFERENCE: &str = "\

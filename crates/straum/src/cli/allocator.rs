@@ -7,7 +7,7 @@
 use std::time::Duration;
 use std::{io, thread};
 
-use crate::metrics::process::resident_bytes;
+use straum_broker::metrics::process::resident_bytes;
 
 /// The time between two checks of the resident set size.
 const CHECK_INTERVAL: Duration = Duration::from_millis(25);

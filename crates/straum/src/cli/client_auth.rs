@@ -3,9 +3,8 @@
 use std::str::FromStr;
 
 use clap::ValueEnum;
-
-use crate::metadata::security_protocol::SecurityProtocol;
-use crate::net::tls::ClientAuth;
+use straum_broker::metadata::security_protocol::SecurityProtocol;
+use straum_broker::net::tls::ClientAuth;
 
 /// A listener's protocol, and its port as given in `--listen`.
 pub(super) type ListenerId = (SecurityProtocol, u16);
@@ -93,9 +92,10 @@ pub(super) fn resolve(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use ClientAuth::{None, Requested, Required};
     use SecurityProtocol::{Plaintext, SaslSsl, Ssl};
+
+    use super::*;
 
     #[test]
     fn most_specific_value_applies_and_values_without_effect_are_rejected() {

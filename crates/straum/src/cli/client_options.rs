@@ -5,15 +5,14 @@ use std::io::{self, IsTerminal};
 use std::time::Duration;
 use std::{env, fs};
 
+use straum_broker::metadata::security_protocol::{SecurityProtocol, UnknownSecurityProtocol};
+use straum_client::network::NetworkConnector;
+use straum_client::properties::ClientProperties;
+use straum_client::sasl::{OAUTHBEARER, SaslCredentials};
+use straum_client::tls::{TlsClient, TlsSettings, TlsSettingsError};
+use straum_protocol::scram::ScramMechanism;
+use straum_protocol::secret::Secret;
 use zeroize::Zeroizing;
-
-use crate::client::network::NetworkConnector;
-use crate::client::properties::ClientProperties;
-use crate::client::sasl::{OAUTHBEARER, SaslCredentials};
-use crate::client::tls::{TlsClient, TlsSettings, TlsSettingsError};
-use crate::metadata::credentials::ScramMechanism;
-use crate::metadata::secret::Secret;
-use crate::metadata::security_protocol::{SecurityProtocol, UnknownSecurityProtocol};
 
 /// The options that secure a client's connections.
 #[derive(Debug, clap::Args)]

@@ -3,10 +3,9 @@
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
-
-use crate::metadata::config_defs::{CONFIG_DEFS, ConfigDef, ConfigEffect};
-use crate::metadata::configs::{BrokerConfigs, ConfigMap};
-use crate::metadata::group_configs::GroupConfigs;
+use straum_broker::metadata::config_defs::{CONFIG_DEFS, ConfigDef, ConfigEffect};
+use straum_broker::metadata::configs::{BrokerConfigs, ConfigMap};
+use straum_broker::metadata::group_configs::GroupConfigs;
 
 /// The broker configs that were set explicitly.
 #[derive(Clone, Debug, Default)]

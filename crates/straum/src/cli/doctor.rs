@@ -5,12 +5,12 @@ use std::error::Error;
 use std::io::{self, Write};
 
 use kafka_protocol::messages::MetadataRequest;
+use straum_client::connection::{Connector, Endpoint};
+use straum_client::error::ClientError;
+use straum_storage::cluster_storage::{ClusterStorage, StorageUrls, UrlError, is_memory_url};
 
 use super::client_options::{ClientOptions, OptionsError, bootstrap_servers};
 use super::settings::ListenAddress;
-use crate::client::connection::{Connector, Endpoint};
-use crate::client::error::ClientError;
-use crate::storage::cluster_storage::{ClusterStorage, StorageUrls, UrlError, is_memory_url};
 
 const MANUAL: &str = "\
 Examples:

@@ -3,19 +3,19 @@
 use std::io;
 use std::path::PathBuf;
 
+use straum_broker::broker::FatalError;
+use straum_broker::cluster::membership::DuplicateAddress;
+use straum_broker::metadata::security_protocol::SecurityProtocol;
+use straum_broker::net::tls::TlsError;
 use straum_engine::files::is_out_of_space;
 use straum_engine::{OpenError, Rejection};
+use straum_storage::StoreOpenError;
+use straum_storage::cluster_storage::UrlError;
 
 use super::client_auth::ClientAuthError;
 use super::jwks::JwksError;
 use super::settings::ListenAddress;
 use super::users::UsersFileError;
-use crate::broker::FatalError;
-use crate::cluster::membership::DuplicateAddress;
-use crate::metadata::security_protocol::SecurityProtocol;
-use crate::net::tls::TlsError;
-use crate::storage::StoreOpenError;
-use crate::storage::cluster_storage::UrlError;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

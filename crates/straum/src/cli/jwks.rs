@@ -5,16 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use straum_broker::api::server::ServerState;
+use straum_broker::auth::oauth::{KeySetError, OauthValidator};
+use straum_broker::broker::handle::run_blocking;
+use straum_protocol::tls::provider;
+use straum_protocol::tls::truststore::{self, TruststoreError};
 use tokio::time::sleep;
 use tracing::{info, warn};
 use ureq::Agent;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
-
-use crate::api::server::ServerState;
-use crate::auth::oauth::{KeySetError, OauthValidator};
-use crate::broker::handle::run_blocking;
-use crate::crypto::provider;
-use crate::crypto::truststore::{self, TruststoreError};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 

@@ -10,16 +10,16 @@ use std::sync::Arc;
 
 use rustix::io::Errno;
 use rustix::net::sockopt::set_ipv6_v6only;
+use straum_broker::metadata::security_protocol::SecurityProtocol;
+use straum_broker::metrics::Metrics;
+use straum_broker::net::listener::{ListenerConfig, is_loopback};
+use straum_broker::net::tls::{ClientAuth, TlsAcceptor};
 use tokio::net::{TcpListener, TcpSocket, lookup_host};
 use tracing::field::display;
 
 use super::client_auth;
 use super::error::ServeError;
 use super::settings::{ListenAddress, Settings};
-use crate::metadata::security_protocol::SecurityProtocol;
-use crate::metrics::Metrics;
-use crate::net::listener::{ListenerConfig, is_loopback};
-use crate::net::tls::{ClientAuth, TlsAcceptor};
 
 /// The length of the kernel's queue of connections that have not been accepted yet.
 const BACKLOG: u32 = 1_024;

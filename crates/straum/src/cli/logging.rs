@@ -10,6 +10,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use straum_broker::audit;
+use straum_broker::metrics::warnings::{DROPPED_LINES, RecentWarningsLayer};
 use tracing::callsite::Identifier;
 use tracing::field::Field;
 use tracing::level_filters::LevelFilter;
@@ -22,8 +24,6 @@ use tracing_subscriber::layer::{Context, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
 use super::settings::Settings;
-use crate::audit;
-use crate::metrics::warnings::{DROPPED_LINES, RecentWarningsLayer};
 
 /// The maximum number of events logged per call site in one [`WINDOW`].
 const MAX_EVENTS: u64 = 10;

@@ -8,8 +8,35 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{env, io, path, process, thread};
 
+use straum_broker::api::server::ServerState;
+use straum_broker::audit;
+use straum_broker::auth::oauth::{ExpectedClaims, OauthValidator};
+use straum_broker::background::cleaner::{compaction, producers, retention};
+use straum_broker::background::transactions;
+use straum_broker::broker::handle::{BrokerExitReceiver, BrokerHandle};
+use straum_broker::broker::{Broker, BrokerOptions, FatalError};
+use straum_broker::cluster::journal::ClusterJournal;
+use straum_broker::limits::allotments::MemoryAllotments;
+use straum_broker::limits::memory::{
+    CONNECTION_BYTES, HEAP_CHECK_INTERVAL, MemoryBudget, READ_THREAD_BYTES, TLS_CONNECTION_BYTES,
+};
+use straum_broker::metadata::acls::AclOptions;
+use straum_broker::metadata::cluster_version::SupportedVersions;
+use straum_broker::metadata::config_defs::CLEANER_ENABLE;
+use straum_broker::metadata::configs::{BrokerConfigs, IgnoredOption, alter_command};
+use straum_broker::metadata::nodes::BrokerAddress;
+use straum_broker::metadata::registers::to_json;
+use straum_broker::metrics::Metrics;
+use straum_broker::net::listener::accept_connections;
+use straum_broker::net::tls::TlsAcceptor;
+use straum_console::http::{self, ConsoleOptions};
+use straum_console::listeners::ListenerInfo;
 use straum_engine::replica::JournalProfile;
 use straum_engine::{Now, OpenError, system};
+use straum_storage::StoreOpenError;
+use straum_storage::cluster_storage::{ClusterStorage, IfEmpty, StorageOpenError, StorageUrls};
+use straum_storage::location;
+use straum_storage::probe::ProbeError;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -20,33 +47,6 @@ use super::listeners::{self, BoundListener};
 use super::settings::{MonitorAddress, Settings};
 use super::signals::StopSignal;
 use super::{jwks, logging, users};
-use crate::api::server::ServerState;
-use crate::audit;
-use crate::auth::oauth::{ExpectedClaims, OauthValidator};
-use crate::broker::handle::{BrokerExitReceiver, BrokerHandle};
-use crate::broker::{Broker, BrokerOptions, FatalError};
-use crate::cleaner::{compaction, producers, retention};
-use crate::cluster::journal::ClusterJournal;
-use crate::console::http::{self, ConsoleOptions};
-use crate::console::listeners::ListenerInfo;
-use crate::limits::allotments::MemoryAllotments;
-use crate::limits::memory::{
-    CONNECTION_BYTES, HEAP_CHECK_INTERVAL, MemoryBudget, READ_THREAD_BYTES, TLS_CONNECTION_BYTES,
-};
-use crate::metadata::acls::AclOptions;
-use crate::metadata::cluster_version::SupportedVersions;
-use crate::metadata::config_defs::CLEANER_ENABLE;
-use crate::metadata::configs::{BrokerConfigs, IgnoredOption, alter_command};
-use crate::metadata::nodes::BrokerAddress;
-use crate::metadata::registers::to_json;
-use crate::metrics::Metrics;
-use crate::net::listener::accept_connections;
-use crate::net::tls::TlsAcceptor;
-use crate::storage::StoreOpenError;
-use crate::storage::cluster_storage::{ClusterStorage, IfEmpty, StorageOpenError, StorageUrls};
-use crate::storage::location;
-use crate::storage::probe::ProbeError;
-use crate::transactions;
 
 /// File descriptors that client connections must leave for storage and monitoring. Each of the
 /// several hundred threads that may read from the disk opens two files.
@@ -321,7 +321,7 @@ async fn open_storage(
 ) -> Result<ClusterStorage, StorageOpenError> {
     let if_empty = if settings.existing { IfEmpty::Fail } else { IfEmpty::Create };
     let cache = settings.cache_dir.as_deref().map(|dir| (dir, settings.cache_gib << 30));
-    let store = ClusterStorage::open(urls, if_empty, cache, metrics).await?;
+    let store = ClusterStorage::open(urls, if_empty, cache, metrics.storage()).await?;
     store.objects.limit_cache(settings.memory().cache_bytes());
     if let Some((database, _)) = &store.database {
         database.check_privileges(false).await?;
@@ -542,7 +542,10 @@ fn start_maintenance(settings: &Settings, server: &ServerState) {
     tokio::spawn(retention::run_retention(server.broker.clone()));
     tokio::spawn(producers::run_expiration(server.broker.clone(), server.metrics.clone()));
     tokio::spawn(transactions::enforce_timeouts(server.broker.clone()));
-    tokio::spawn(crate::shares::run_maintenance(server.broker.clone(), server.metrics.clone()));
+    tokio::spawn(straum_broker::background::share_groups::run_maintenance(
+        server.broker.clone(),
+        server.metrics.clone(),
+    ));
     if disables_compaction(settings) {
         warn!("this broker compacts nothing, because of --log-cleaner-enable false");
     } else {

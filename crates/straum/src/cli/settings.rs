@@ -10,16 +10,16 @@ use std::str::FromStr;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgAction, ArgMatches, Args, FromArgMatches};
+use straum_broker::limits::allotments::{MIN_MEMORY_BYTES, MemoryAllotments};
+use straum_broker::metadata::cluster_name;
+use straum_broker::metadata::security_protocol::{SecurityProtocol, UnknownSecurityProtocol};
+use straum_broker::net::principal_mapping::PrincipalMapping;
+use straum_broker::net::tls::TlsFilePaths;
+use straum_decode::SchemaRegistry;
+use straum_storage::cluster_storage::{StorageUrls, UrlError, is_memory_url};
 
 use super::client_auth::ClientAuthSetting;
 use super::config_options::ConfigOptions;
-use crate::limits::allotments::{MIN_MEMORY_BYTES, MemoryAllotments};
-use crate::metadata::cluster_name;
-use crate::metadata::security_protocol::{SecurityProtocol, UnknownSecurityProtocol};
-use crate::net::principal_mapping::PrincipalMapping;
-use crate::net::tls::TlsFilePaths;
-use crate::schema_registry::SchemaRegistry;
-use crate::storage::cluster_storage::{StorageUrls, UrlError, is_memory_url};
 
 const ENVIRONMENT_PREFIX: &str = "STRAUM_SERVER_";
 

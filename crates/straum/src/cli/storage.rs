@@ -9,21 +9,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
-use straum_engine::admin::{self, AdminError, Progress, RecordFormat, Storage, TransactionRole};
-use straum_engine::{OpenError, ProducerEpoch};
-use tokio::runtime::Runtime;
-
-use crate::metadata::registers::{
+use output::Printer;
+use straum_broker::metadata::registers::{
     BROKER_PREFIX, COORDINATOR_PREFIX, PEER_SECRET, is_member_register,
 };
-use crate::metrics::Metrics;
-use crate::protocol::batch;
-use crate::storage::bucket::AdminBucket;
-use crate::storage::cluster_storage::{
+use straum_engine::admin::{self, AdminError, Progress, RecordFormat, Storage, TransactionRole};
+use straum_engine::{OpenError, ProducerEpoch};
+use straum_protocol::batch;
+use straum_storage::bucket::AdminBucket;
+use straum_storage::cluster_storage::{
     ClusterStorage, IfEmpty, StorageOpenError, StorageUrls, UrlError, is_memory_url,
 };
-use crate::storage::location::{self, LocationError};
-use output::Printer;
+use straum_storage::location::{self, LocationError};
+use straum_storage::metrics::StorageMetrics;
+use tokio::runtime::Runtime;
 
 /// The exit code for storage that is corrupt, or that cannot be used as it is.
 const EXIT_CORRUPT: u8 = 3;
@@ -358,7 +357,8 @@ fn open(
     }
     let urls = StorageUrls::parse(location, journal)?;
     let if_empty = if access == Access::Create { IfEmpty::Create } else { IfEmpty::Fail };
-    match runtime.block_on(ClusterStorage::open(&urls, if_empty, None, &Metrics::default())) {
+    match runtime.block_on(ClusterStorage::open(&urls, if_empty, None, &StorageMetrics::default()))
+    {
         Ok(store) => Ok((Storage::Bucket(Arc::new(AdminBucket(store))), urls.to_string())),
         Err(StorageOpenError::Location(LocationError::NoCluster)) => {
             Err(StorageError::Empty(urls.to_string()))

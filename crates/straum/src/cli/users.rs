@@ -4,14 +4,15 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::{fs, io};
 
+use straum_broker::api::server::ServerState;
+use straum_broker::broker::WriteError;
+use straum_broker::broker::handle::BrokerError;
+use straum_broker::metadata::credentials;
+use straum_broker::metadata::credentials::encode_credential;
+use straum_broker::metadata::registers::{USERS_IMPORTED, set_register};
 use straum_engine::WriteBatch;
+use straum_protocol::scram::{ScramCredential, ScramMechanism};
 use zeroize::Zeroizing;
-
-use crate::api::server::ServerState;
-use crate::broker::WriteError;
-use crate::broker::handle::BrokerError;
-use crate::metadata::credentials::{self, ScramCredential, ScramMechanism};
-use crate::metadata::registers::{USERS_IMPORTED, set_register};
 
 /// The mode bits that make a file writable by its group or by others.
 const GROUP_OR_WORLD_WRITABLE: u32 = 0o022;
@@ -49,7 +50,7 @@ pub(super) async fn import(path: &Path, server: &ServerState) -> Result<(), User
     for (user, credential) in read_credentials(path)? {
         batch.push(&set_register(
             &credentials::register_name(credential.mechanism, &user),
-            &credential.encode(),
+            &encode_credential(&credential),
         ));
     }
     match server.broker.propose(batch).await {

@@ -15,9 +15,9 @@ use futures_util::future::BoxFuture;
 use kafka_protocol::messages::ApiKey;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
-use straum::client::connection::{Connection, Connector, Endpoint};
-use straum::client::membership::Membership;
-use straum::client::producer::{NewRecord, Producer};
+use straum_client::connection::{Connection, Connector, Endpoint};
+use straum_client::membership::Membership;
+use straum_client::producer::{NewRecord, Producer};
 use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -156,7 +156,7 @@ async fn stuck_consumer_is_found_and_reset() {
 
         // A member that gets its partitions, and never commits.
         let connector = LossyConnector(Arc::default());
-        let client = straum::client::Client::new(connector, &[cluster.address()], TIMEOUT);
+        let client = straum_client::Client::new(connector, &[cluster.address()], TIMEOUT);
         let mut member =
             Membership::new(&client, "stuck", &client.describe_topic("t").await.unwrap());
         while member.assignment().is_empty() {
@@ -546,7 +546,7 @@ impl Connector for LossyConnector {
         &'a self,
         endpoint: &'a Endpoint,
         timeout: Duration,
-    ) -> BoxFuture<'a, straum::client::error::Result<Connection>> {
+    ) -> BoxFuture<'a, straum_client::error::Result<Connection>> {
         let address = endpoint.address.clone();
         let produced = Arc::clone(&self.0);
         let (stream, mut client) = tokio::io::duplex(4096);
@@ -572,7 +572,7 @@ async fn lost_produce_response_does_not_duplicate_records() {
     let requests = Arc::default();
     cluster.run("straum topic create t");
     let connector = LossyConnector(Arc::clone(&requests));
-    let client = straum::client::Client::new(connector, &[cluster.address()], TIMEOUT);
+    let client = straum_client::Client::new(connector, &[cluster.address()], TIMEOUT);
     let topic = client.describe_topic("t").await.unwrap();
     let mut producer = Producer::new(&client, &topic, None).await.unwrap();
     for value in ["a", "b"] {

@@ -3,11 +3,6 @@
 
 use std::fmt::Debug;
 
-use crate::common::{
-    Client, NON_IDEMPOTENT, api_versions_request, batch, group_id, in_memory_server,
-    produce_request, str_bytes, topic_name,
-};
-use crate::share_groups::{membership, offsets};
 use bytes::BytesMut;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
@@ -72,8 +67,14 @@ use kafka_protocol::messages::{
     TransactionalId, TxnOffsetCommitRequest,
 };
 use kafka_protocol::protocol::{Encodable, Request};
-use straum::api::{APIS, ApiSpec};
-use straum::protocol::{schema, schemas};
+use straum_broker::api::{APIS, ApiSpec};
+use straum_protocol::{schema, schemas};
+
+use crate::common::{
+    Client, NON_IDEMPOTENT, api_versions_request, batch, group_id, in_memory_server,
+    produce_request, str_bytes, topic_name,
+};
+use crate::share_groups::{membership, offsets};
 
 /// An API key and the debug-formatted response for each of its versions.
 pub(crate) type ApiResponses = (i16, Vec<String>);

@@ -14,7 +14,7 @@ use kafka_protocol::messages::{
 };
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use straum::metadata::acl_binding::Operation;
+use straum_protocol::acl::Operation;
 use tempfile::TempDir;
 
 use crate::authentication::alter_credentials_request;

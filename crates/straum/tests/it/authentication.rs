@@ -21,11 +21,13 @@ use kafka_protocol::messages::{
     DescribeUserScramCredentialsRequest, FetchRequest, MetadataRequest, SaslAuthenticateRequest,
     SaslAuthenticateResponse, SaslHandshakeRequest,
 };
-use straum::api::server::ServerState;
-use straum::broker::WriteError;
-use straum::metadata::credentials::{self, ScramCredential, ScramMechanism};
-use straum::metadata::registers::{USERS_IMPORTED, delete_register, set_register};
+use straum_broker::api::server::ServerState;
+use straum_broker::broker::WriteError;
+use straum_broker::metadata::credentials;
+use straum_broker::metadata::credentials::encode_credential;
+use straum_broker::metadata::registers::{USERS_IMPORTED, delete_register, set_register};
 use straum_engine::WriteBatch;
+use straum_protocol::scram::{ScramCredential, ScramMechanism};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -50,7 +52,7 @@ pub(crate) async fn create_alice(server: &ServerState) -> bool {
         let credential = ScramCredential::from_password(mechanism, b"secret ").unwrap();
         batch.push(&set_register(
             &credentials::register_name(mechanism, "alice"),
-            &credential.encode(),
+            &encode_credential(&credential),
         ));
     }
     match server.broker.propose(batch).await {
@@ -517,7 +519,7 @@ async fn recreating_a_user_closes_its_connections_but_changing_its_password_does
     let register = |mechanism| credentials::register_name(mechanism, "alice");
     batch.push(&delete_register(&register(ScramMechanism::Sha512)));
     let new = server.broker.image().users().credential(ScramMechanism::Sha256, "bob").cloned();
-    batch.push(&set_register(&register(ScramMechanism::Sha256), &new.unwrap().encode()));
+    batch.push(&set_register(&register(ScramMechanism::Sha256), &encode_credential(&new.unwrap())));
     server.broker.propose(batch).await.unwrap();
 
     client.send_ignoring_errors(&encode_frame(&ApiVersionsRequest::default(), 0, 1)).await;

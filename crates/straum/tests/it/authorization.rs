@@ -4,13 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use crate::api_versions::send_all_apis;
-use crate::client_scenarios::lookup_offset;
-use crate::common::{
-    Client, NON_IDEMPOTENT, batch, encode_frame, enforce_acls, fetch_request, group_id,
-    in_memory_server, list_offsets_request, offset_commit_request, partition_log_name,
-    produce_request, server_with_super_user, str_bytes, topic_name,
-};
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::consumer_group_heartbeat_response::Assignment;
 use kafka_protocol::messages::create_acls_request::AclCreation;
@@ -26,13 +19,21 @@ use kafka_protocol::messages::{
     EndTxnRequest, HeartbeatRequest, InitProducerIdRequest, ListGroupsRequest, MetadataRequest,
     TransactionalId,
 };
-use straum::api::APIS;
-use straum::api::server::ServerState;
-use straum::metadata::acl_binding::{Operation, PatternType, Permission, ResourceType};
-use straum::metadata::registers::{ACL_PREFIX, delete_register};
+use straum_broker::api::APIS;
+use straum_broker::api::server::ServerState;
+use straum_broker::metadata::registers::{ACL_PREFIX, delete_register};
 use straum_engine::WriteBatch;
+use straum_protocol::acl::{Operation, PatternType, Permission, ResourceType};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
+
+use crate::api_versions::send_all_apis;
+use crate::client_scenarios::lookup_offset;
+use crate::common::{
+    Client, NON_IDEMPOTENT, batch, encode_frame, enforce_acls, fetch_request, group_id,
+    in_memory_server, list_offsets_request, offset_commit_request, partition_log_name,
+    produce_request, server_with_super_user, str_bytes, topic_name,
+};
 
 pub(crate) const ADMIN: &str = "User:admin";
 pub(crate) const ALICE: &str = "User:alice";

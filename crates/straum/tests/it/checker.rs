@@ -4,10 +4,8 @@
 use std::sync::Mutex;
 use std::{iter, thread};
 
-use crate::common::in_memory_server;
-use crate::faulty_broker::Bug;
-use straum::net::listener::{ListenerConfig, accept_connections};
-use straum::transactions::enforce_timeouts;
+use straum_broker::background::transactions::enforce_timeouts;
+use straum_broker::net::listener::{ListenerConfig, accept_connections};
 use straum_check::checker::{Validity, Verdict, check};
 use straum_check::kafka::fault::BrokerFaultKind;
 use straum_check::kafka::machine::BrokerMachine;
@@ -17,6 +15,9 @@ use straum_check::time::{Nanos, SECOND};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::runtime::Builder;
+
+use crate::common::in_memory_server;
+use crate::faulty_broker::Bug;
 
 /// The maximum number of runs to detect an injected bug beside the runs for other bugs, and then
 /// alone. Most bugs need one.
@@ -90,8 +91,10 @@ fn checker_detects_every_injected_bug_without_false_positives() {
         let address = listener.local_addr().unwrap();
         let server = in_memory_server();
         runtime.spawn(enforce_timeouts(server.broker.clone())); // Some producers crash mid-transaction.
-        runtime
-            .spawn(straum::shares::run_maintenance(server.broker.clone(), server.metrics.clone()));
+        runtime.spawn(straum_broker::background::share_groups::run_maintenance(
+            server.broker.clone(),
+            server.metrics.clone(),
+        ));
         runtime.spawn(accept_connections(server, listener, ListenerConfig::default()));
         (crate::faulty_broker::start_proxy(address, bug), runtime)
     };

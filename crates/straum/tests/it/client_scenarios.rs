@@ -4,11 +4,6 @@
 use std::io::Write;
 use std::time::Duration;
 
-use crate::common::{
-    Client, NON_IDEMPOTENT, OnDiskBroker, batch, batch_from_body, encode_frame, encode_records,
-    fetch_request, in_memory_server, list_offsets_request, produce_request, str_bytes, topic_name,
-};
-use crate::configs::{TOPIC, alter_config};
 use bytes::Bytes;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
@@ -22,8 +17,14 @@ use kafka_protocol::messages::{
     CreatePartitionsRequest, CreateTopicsRequest, DeleteRecordsRequest, DeleteTopicsRequest,
     IncrementalAlterConfigsRequest, MetadataRequest,
 };
-use straum::cleaner::retention::RetentionEnforcer;
-use straum::protocol::batch::validate;
+use straum_broker::background::cleaner::retention::RetentionEnforcer;
+use straum_protocol::batch::validate;
+
+use crate::common::{
+    Client, NON_IDEMPOTENT, OnDiskBroker, batch, batch_from_body, encode_frame, encode_records,
+    fetch_request, in_memory_server, list_offsets_request, produce_request, str_bytes, topic_name,
+};
+use crate::configs::{TOPIC, alter_config};
 
 /// Returns the timestamp and offset that `ListOffsets` finds in partition 0.
 pub(crate) async fn lookup_offset(client: &mut Client, topic: &str, time: i64) -> (i64, i64) {

@@ -6,13 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::api_versions;
-use crate::common::{
-    Client, NON_IDEMPOTENT, batch, fetch_request, iter_batches, offset_commit_request,
-    offset_fetch_request, partition_log_name, produce_request, str_bytes, topic_name,
-};
-use crate::configs::{BROKER, alter_config_request};
-use crate::faulty_store::FaultyStore;
 use bytes::Bytes;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
@@ -23,23 +16,31 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::Request;
 use object_store::memory::InMemory;
 use object_store::path::Path;
-use straum::api::server::ServerState;
-use straum::broker::handle::BrokerHandle;
-use straum::broker::{Broker, BrokerOptions};
-use straum::cleaner::retention::RetentionEnforcer;
-use straum::cluster::journal::ClusterJournal;
-use straum::metadata::nodes::BrokerAddress;
-use straum::metadata::security_protocol::SecurityProtocol;
-use straum::metrics::Metrics;
-use straum::net::listener::{ListenerConfig, accept_connections};
-use straum::net::tls::{ClientAuth, TlsAcceptor};
-use straum::storage::Store;
-use straum::storage::cluster_storage::ClusterStorage;
+use straum_broker::api::server::ServerState;
+use straum_broker::background::cleaner::retention::RetentionEnforcer;
+use straum_broker::broker::handle::BrokerHandle;
+use straum_broker::broker::{Broker, BrokerOptions};
+use straum_broker::cluster::journal::ClusterJournal;
+use straum_broker::metadata::nodes::BrokerAddress;
+use straum_broker::metadata::security_protocol::SecurityProtocol;
+use straum_broker::metrics::Metrics;
+use straum_broker::net::listener::{ListenerConfig, accept_connections};
+use straum_broker::net::tls::{ClientAuth, TlsAcceptor};
 use straum_engine::system;
+use straum_storage::Store;
+use straum_storage::cluster_storage::ClusterStorage;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
+
+use crate::api_versions;
+use crate::common::{
+    Client, NON_IDEMPOTENT, batch, fetch_request, iter_batches, offset_commit_request,
+    offset_fetch_request, partition_log_name, produce_request, str_bytes, topic_name,
+};
+use crate::configs::{BROKER, alter_config_request};
+use crate::faulty_store::FaultyStore;
 
 /// The timeout for a whole scenario.
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(40);
@@ -565,7 +566,7 @@ async fn dynamic_config_propagates_to_all_brokers() {
         loop {
             let (_, _, records) = b.client.fetch("t", 0).await;
             let codecs = iter_batches(&records)
-                .map(|batch| straum::protocol::batch::validate(batch).unwrap().compression);
+                .map(|batch| straum_protocol::batch::validate(batch).unwrap().compression);
             let codecs: Vec<_> = codecs.collect();
             assert!(codecs.iter().all(|codec| *codec == 4), "{codecs:?}");
             if codecs.len() == 2 {

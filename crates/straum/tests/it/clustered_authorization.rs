@@ -3,16 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kafka_protocol::messages::AlterUserScramCredentialsRequest;
+use kafka_protocol::messages::alter_user_scram_credentials_request::ScramCredentialUpsertion;
+use object_store::memory::InMemory;
+use straum_broker::broker::BrokerOptions;
+use straum_protocol::acl::Operation;
+use tokio::time::sleep;
+
 use crate::authorization::{ADMIN, ALICE, EVE, allow, topic_resource};
 use crate::clustered::{ClusteredBroker, run_scenario};
 use crate::common::{Client, NON_IDEMPOTENT, batch, enforce_acls, str_bytes, super_user};
 use crate::faulty_store::FaultyStore;
-use kafka_protocol::messages::AlterUserScramCredentialsRequest;
-use kafka_protocol::messages::alter_user_scram_credentials_request::ScramCredentialUpsertion;
-use object_store::memory::InMemory;
-use straum::broker::BrokerOptions;
-use straum::metadata::acl_binding::Operation;
-use tokio::time::sleep;
 
 /// Starts a broker as if with `--super-user`.
 async fn start_broker(bucket: &Arc<InMemory>) -> ClusteredBroker {

@@ -6,9 +6,9 @@ use kafka_protocol::error::ResponseError::{
     ConcurrentTransactions, CoordinatorLoadInProgress, InvalidProducerEpoch, NotCoordinator,
     NotEnoughReplicas, ProducerFenced,
 };
-use straum::broker::WriteError;
-use straum::groups::offsets::OffsetCommit;
-use straum::metadata::registers::{CLUSTER_ID, set_register};
+use straum_broker::broker::WriteError;
+use straum_broker::groups::offsets::OffsetCommit;
+use straum_broker::metadata::registers::{CLUSTER_ID, set_register};
 use straum_engine::{Append, Command, Outcome, ProducerEpoch, TransactionalProducer, WriteBatch};
 use tokio::time::sleep;
 
@@ -279,7 +279,7 @@ async fn offset_expiry_retains_newly_staged_offset() {
                 .group("g")
                 .unwrap()
                 .propose(offset.transactional_commit_command("g", transactional_producer).into());
-            drop(straum::broker::offset_expiry::ExpirySweep::default().step(coordination));
+            drop(straum_broker::broker::offset_expiry::ExpirySweep::default().step(coordination));
             staged
         });
         assert_eq!(staged.await.unwrap().await, Ok(vec![Outcome::Done]));

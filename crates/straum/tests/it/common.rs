@@ -25,21 +25,21 @@ use kafka_protocol::messages::{
     ResponseHeader, TopicName,
 };
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes};
-use straum::api::server::ServerState;
-use straum::api::session::Session;
-use straum::broker::handle::{BrokerExitReceiver, BrokerHandle};
-use straum::broker::{Broker, BrokerOptions};
-use straum::limits::connections::Connection;
-use straum::metadata::acls::AclOptions;
-use straum::metadata::clients;
-use straum::metadata::registers::{ACLS_ENFORCED, set_register};
-use straum::metrics::Metrics;
-use straum::net::connection;
-use straum::net::listener::{ListenerConfig, anonymous_client};
-use straum::protocol::batch::read_header;
-use straum::protocol::compression::Codec;
-use straum::protocol::records::{RecordIter, decompress, put_record};
+use straum_broker::api::server::ServerState;
+use straum_broker::api::session::Session;
+use straum_broker::broker::handle::{BrokerExitReceiver, BrokerHandle};
+use straum_broker::broker::{Broker, BrokerOptions};
+use straum_broker::limits::connections::Connection;
+use straum_broker::metadata::acls::AclOptions;
+use straum_broker::metadata::clients;
+use straum_broker::metadata::registers::{ACLS_ENFORCED, set_register};
+use straum_broker::metrics::Metrics;
+use straum_broker::net::connection;
+use straum_broker::net::listener::{ListenerConfig, anonymous_client};
 use straum_engine::{Engine, OpenError, system};
+use straum_protocol::batch::read_header;
+use straum_protocol::compression::Codec;
+use straum_protocol::records::{RecordIter, decompress, put_record};
 use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, duplex};
 

@@ -1,19 +1,18 @@
 //! Compacted topics as clients see them. The tests trigger compaction passes and advance the clock
 //! explicitly.
 
-use std::time::Duration;
-
 use std::collections::BTreeMap;
 use std::env;
 use std::sync::Arc;
+use std::time::Duration;
 
 use kafka_protocol::messages::FetchRequest;
-use straum::api::server::ServerState;
-use straum::broker::Broker;
-use straum::cleaner::compaction::Compactor;
-use straum::cleaner::retention::RetentionEnforcer;
-use straum::protocol::batch::read_header;
+use straum_broker::api::server::ServerState;
+use straum_broker::background::cleaner::compaction::Compactor;
+use straum_broker::background::cleaner::retention::RetentionEnforcer;
+use straum_broker::broker::Broker;
 use straum_engine::{COMPACTED_PREFIX, ReadBudget, system};
+use straum_protocol::batch::read_header;
 
 use crate::client_scenarios::lookup_offset;
 use crate::common::{

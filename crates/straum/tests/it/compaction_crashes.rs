@@ -5,13 +5,15 @@ use std::collections::BTreeMap;
 use std::env;
 use std::io::{self, ErrorKind};
 
-use straum::cleaner::compaction::pass::{CompactableLog, LogSlice, PassPlan, run_pass};
-use straum::cleaner::compaction::rewrite::CompactedBatch;
-use straum::protocol::batch::{base_offset, put_prefix};
+use straum_broker::background::cleaner::compaction::pass::{
+    CompactableLog, LogSlice, PassPlan, run_pass,
+};
+use straum_broker::background::cleaner::compaction::rewrite::CompactedBatch;
 use straum_engine::files::simulated::{DiskFault, SimulatedFileSystem};
 use straum_engine::{
     Append, COMPACTED_PREFIX, Command, Engine, JournalId, Now, Options, ReadBudget, Rejection,
 };
+use straum_protocol::batch::{base_offset, put_prefix};
 
 use crate::common::{NON_IDEMPOTENT, batch, decode_fetched};
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use kafka_protocol::messages::DeleteTopicsRequest;
-use straum::api::server::ServerState;
+use straum_broker::api::server::ServerState;
 use straum_engine::{Append, COMPACTED_PREFIX, Command};
 
 use crate::client_scenarios::{delete_records, lookup_offset};

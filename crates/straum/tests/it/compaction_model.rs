@@ -6,13 +6,15 @@ use std::{env, io};
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use straum::cleaner::compaction::checkpoint::CleanerCheckpoint;
-use straum::cleaner::compaction::pass::{CompactableLog, LogSlice, PassPlan, run_pass};
-use straum::cleaner::compaction::rewrite::CompactedBatch;
-use straum::protocol::batch::{base_offset, put_prefix, with_append_time};
+use straum_broker::background::cleaner::compaction::checkpoint::CleanerCheckpoint;
+use straum_broker::background::cleaner::compaction::pass::{
+    CompactableLog, LogSlice, PassPlan, run_pass,
+};
+use straum_broker::background::cleaner::compaction::rewrite::CompactedBatch;
 use straum_engine::{
     Append, COMPACTED_PREFIX, Command, Engine, Now, Outcome, Payloads, ReadBudget,
 };
+use straum_protocol::batch::{base_offset, put_prefix, with_append_time};
 
 use crate::common::{DecodedRecords, compressed_batch, decode_fetched};
 

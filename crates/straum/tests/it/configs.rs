@@ -14,10 +14,10 @@ use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::{
     CreateTopicsRequest, DescribeConfigsRequest, IncrementalAlterConfigsRequest, MetadataRequest,
 };
-use straum::metadata::config_defs::CONFIG_DEFS;
-use straum::protocol::batch;
-use straum::protocol::records::decompress;
+use straum_broker::metadata::config_defs::CONFIG_DEFS;
 use straum_engine::system;
+use straum_protocol::batch;
+use straum_protocol::records::decompress;
 
 use crate::common::{
     Client, NON_IDEMPOTENT, OnDiskBroker, batch, batch_from_body, encode_records, in_memory_server,
@@ -168,7 +168,7 @@ fn compressed_batch(codec: i16) -> (Bytes, Vec<u8>) {
     let producer = (7, 0, 0);
     let plain = batch_from_body(producer, records.len(), times, 0, &body);
     let codecs = ["uncompressed", "gzip", "snappy", "lz4", "zstd"];
-    let codec = straum::protocol::compression::Codec::from_config(
+    let codec = straum_protocol::compression::Codec::from_config(
         codecs[usize::try_from(codec).unwrap()],
         "-1",
     );

@@ -6,9 +6,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use kafka_protocol::messages::ApiVersionsRequest;
-use straum::api::server::ServerState;
-use straum::metadata::security_protocol::SecurityProtocol;
-use straum::net::listener::{ListenerConfig, accept_connections};
+use straum_broker::api::server::ServerState;
+use straum_broker::metadata::security_protocol::SecurityProtocol;
+use straum_broker::net::listener::{ListenerConfig, accept_connections};
 use tokio::net::{TcpListener, TcpSocket};
 
 use crate::common::{Client, in_memory_server};

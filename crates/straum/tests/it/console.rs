@@ -10,18 +10,18 @@ use std::time::Duration;
 
 use kafka_protocol::messages::ConsumerGroupHeartbeatRequest;
 use serde_json::{Value, json};
-use straum::api::server::ServerState;
-use straum::broker::activity::SAMPLE_INTERVAL_MS;
-use straum::console::http::{self, ConsoleOptions};
-use straum::console::listeners::ListenerInfo;
-use straum::metadata::acl_binding::Operation;
-use straum::metadata::security_protocol::SecurityProtocol::{
+use straum_broker::api::server::ServerState;
+use straum_broker::broker::activity::SAMPLE_INTERVAL_MS;
+use straum_broker::metadata::security_protocol::SecurityProtocol::{
     self, Plaintext, SaslPlaintext, SaslSsl,
 };
-use straum::net::listener::ListenerConfig;
-use straum::protocol::record_content::encode_content;
-use straum::protocol::records::put_record;
+use straum_broker::net::listener::ListenerConfig;
+use straum_console::http::{self, ConsoleOptions};
+use straum_console::listeners::ListenerInfo;
 use straum_engine::{Now, system};
+use straum_protocol::acl::Operation;
+use straum_protocol::record_content::encode_content;
+use straum_protocol::records::put_record;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};

@@ -13,8 +13,8 @@ use std::{env, fs};
 use clap::CommandFactory;
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 use straum::cli::Command;
-use straum::metadata::config_defs::{CONFIG_DEFS, ConfigDef, ConfigEffect};
-use straum::metrics::Metrics;
+use straum_broker::metadata::config_defs::{CONFIG_DEFS, ConfigDef, ConfigEffect};
+use straum_broker::metrics::Metrics;
 use tempfile::TempDir;
 
 use crate::cli::{log_field, serve_in};
@@ -131,9 +131,12 @@ fn metrics_reference_is_up_to_date() {
     // These gauges are exported only with TLS or PostgreSQL.
     let metrics = Metrics::default();
     metrics.set_certificate_expiry(0);
-    metrics.set_postgres_durability(true, true, None, 1);
+    metrics.storage().set_postgres_durability(true, true, None, 1);
     let sampled = metrics.to_open_metrics();
-    let registered = include_str!("../../src/metrics.rs").matches("register(metrics,").count();
+    let of_broker = read_repository_file("crates/straum-broker/src/metrics.rs");
+    let of_storage = read_repository_file("crates/straum-storage/src/metrics.rs");
+    let registered = of_broker.matches("register(metrics,").count()
+        + of_storage.matches("registry.register").count();
     assert_eq!(sampled.matches("# HELP straum_").count(), registered + 1, "record a sample above");
     response += &sampled;
     let metadata = |prefix| -> BTreeMap<_, _> {

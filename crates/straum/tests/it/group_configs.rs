@@ -6,7 +6,7 @@ use kafka_protocol::error::ResponseError::{
 };
 use kafka_protocol::messages::alter_configs_request::{AlterConfigsResource, AlterableConfig};
 use kafka_protocol::messages::{AlterConfigsRequest, DeleteGroupsRequest};
-use straum::metadata::group_configs::OffsetReset;
+use straum_broker::metadata::group_configs::OffsetReset;
 
 use crate::common::{
     Client, OnDiskBroker, group_id, in_memory_server, offset_commit_request,

@@ -1,9 +1,6 @@
 //! Consumer group scenarios at the protocol level. The `groups` module simulates groups with many
 //! members.
 
-use crate::common::{
-    Client, OnDiskBroker, group_id, in_memory_server, offset_commit_request, str_bytes, topic_name,
-};
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::error::ResponseError::{self, *};
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
@@ -23,7 +20,11 @@ use kafka_protocol::messages::{
     OffsetDeleteRequest, OffsetFetchRequest, SyncGroupRequest, TopicName,
 };
 use kafka_protocol::protocol::{Encodable, StrBytes};
-use straum::broker::offset_expiry::ExpirySweep;
+use straum_broker::broker::offset_expiry::ExpirySweep;
+
+use crate::common::{
+    Client, OnDiskBroker, group_id, in_memory_server, offset_commit_request, str_bytes, topic_name,
+};
 
 /// Builds a request for a new member to join group `g` with the given subscription.
 pub(crate) fn join_request(subscription: &'static [u8]) -> JoinGroupRequest {

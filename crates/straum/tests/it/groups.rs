@@ -14,10 +14,10 @@ use std::sync::Arc;
 
 use kafka_protocol::messages::GroupId;
 use kafka_protocol::protocol::StrBytes;
-use straum::groups::{ClientInfo, Groups};
-use straum::metadata::acls::AclOptions;
-use straum::metadata::image::MetadataImage;
-use straum::metadata::shards::Shard;
+use straum_broker::groups::{ClientInfo, Groups};
+use straum_broker::metadata::acls::AclOptions;
+use straum_broker::metadata::image::MetadataImage;
+use straum_broker::metadata::shards::Shard;
 use straum_engine::{Engine, Now};
 use uuid::Uuid;
 

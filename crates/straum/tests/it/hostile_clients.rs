@@ -4,10 +4,6 @@
 use std::io::Write;
 use std::time::Duration;
 
-use crate::common::{
-    Client, NON_IDEMPOTENT, OnDiskBroker, batch, batch_from_body, encode_frame, group_id,
-    in_memory_server, produce_request, str_bytes, topic_name,
-};
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
@@ -15,12 +11,17 @@ use kafka_protocol::messages::{
     ConsumerGroupHeartbeatRequest, FetchRequest, InitProducerIdRequest, JoinGroupRequest,
     ListTransactionsRequest, MetadataRequest,
 };
-use straum::api::APIS;
-use straum::broker::Broker;
-use straum::protocol::schema::{self, SchemaError};
+use straum_broker::api::APIS;
+use straum_broker::broker::Broker;
 use straum_engine::ReadBudget;
+use straum_protocol::schema::{self, SchemaError};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
+
+use crate::common::{
+    Client, NON_IDEMPOTENT, OnDiskBroker, batch, batch_from_body, encode_frame, group_id,
+    in_memory_server, produce_request, str_bytes, topic_name,
+};
 
 #[tokio::test]
 async fn malformed_frame_closes_only_its_own_connection() {

@@ -5,13 +5,6 @@ use std::net::{SocketAddr, TcpListener};
 use std::ops::Range;
 use std::thread;
 
-use crate::common::{
-    Client, encode_frame, fetch_request, group_id, in_memory_server, list_offsets_request,
-    offset_commit_request, offset_fetch_request, produce_request, str_bytes, topic_name,
-};
-use crate::faulty_broker::assignments::{assign_twice, encode_assignment};
-use crate::faulty_broker::{Bug, start_proxy};
-use crate::transactions::{self, TxnProducer};
 use bytes::Bytes;
 use kafka_protocol::messages::consumer_protocol_assignment::TopicPartition;
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
@@ -22,9 +15,17 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use kafka_protocol::records::RecordBatchDecoder;
-use straum::net::listener::{ListenerConfig, accept_connections};
+use straum_broker::net::listener::{ListenerConfig, accept_connections};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+
+use crate::common::{
+    Client, encode_frame, fetch_request, group_id, in_memory_server, list_offsets_request,
+    offset_commit_request, offset_fetch_request, produce_request, str_bytes, topic_name,
+};
+use crate::faulty_broker::assignments::{assign_twice, encode_assignment};
+use crate::faulty_broker::{Bug, start_proxy};
+use crate::transactions::{self, TxnProducer};
 
 /// A correct broker with a two-partition topic `t`, and the faulty proxy in front of it.
 struct ProxiedBroker {

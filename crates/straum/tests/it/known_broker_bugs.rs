@@ -4,16 +4,17 @@
 use std::fmt::Debug;
 use std::net::SocketAddr;
 
-use crate::common::{
-    Client, batch, encode_frame, fetch_request, iter_batches, list_offsets_request, produce_request,
-};
-use crate::faulty_broker::Bug;
 use bytes::Bytes;
 use kafka_protocol::messages::InitProducerIdRequest;
 use straum_check::kafka::fault::{BrokerFaultKind, BrokerFaultStep};
 use straum_check::kafka::machine::BrokerMachine;
 use tempfile::TempDir;
 use tokio::net::TcpStream;
+
+use crate::common::{
+    Client, batch, encode_frame, fetch_request, iter_batches, list_offsets_request, produce_request,
+};
+use crate::faulty_broker::Bug;
 
 /// A broker process that can be killed, and its client address.
 struct BrokerProcess {

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use kafka_protocol::messages::FetchResponse;
-use straum::protocol::batch::{PREFIX_BYTES, split_batches};
+use straum_protocol::batch::{PREFIX_BYTES, split_batches};
 
 use crate::common::{Client, NON_IDEMPOTENT, OnDiskBroker, batch, fetch_request, produce_request};
 

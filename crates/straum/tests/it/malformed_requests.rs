@@ -4,8 +4,9 @@
 use std::io::{self, Write};
 use std::{panic, process, thread};
 
+use straum_broker::api::{APIS, ApiSpec};
+
 use crate::common::{Client, NON_IDEMPOTENT, batch, decode_hex, in_memory_server};
-use straum::api::{APIS, ApiSpec};
 
 const TRANSCRIPT: &str = include_str!("transcripts/session.txt");
 

@@ -16,17 +16,17 @@ use kafka_protocol::messages::{
     AlterConfigsRequest, ApiVersionsRequest, CreatePartitionsRequest, DescribeConfigsRequest,
     FetchRequest, JoinGroupRequest, ListGroupsRequest, OffsetFetchRequest, SyncGroupRequest,
 };
-use straum::api::server::ServerState;
-use straum::api::session::Session;
-use straum::broker::BrokerOptions;
-use straum::limits::allotments::{MIN_MEMORY_BYTES, MemoryAllotments};
-use straum::limits::memory::{CONNECTION_BYTES, READ_THREAD_BYTES};
-use straum::metadata::image::MetadataImage;
-use straum::metadata::registers::set_register;
-use straum::net::connection;
-use straum::net::listener::{ListenerConfig, anonymous_client};
-use straum::protocol::compression::Codec;
+use straum_broker::api::server::ServerState;
+use straum_broker::api::session::Session;
+use straum_broker::broker::BrokerOptions;
+use straum_broker::limits::allotments::{MIN_MEMORY_BYTES, MemoryAllotments};
+use straum_broker::limits::memory::{CONNECTION_BYTES, READ_THREAD_BYTES};
+use straum_broker::metadata::image::MetadataImage;
+use straum_broker::metadata::registers::set_register;
+use straum_broker::net::connection;
+use straum_broker::net::listener::{ListenerConfig, anonymous_client};
 use straum_engine::{Engine, WriteBatch};
+use straum_protocol::compression::Codec;
 use tokio::io::{AsyncWriteExt, duplex};
 use tokio::time::{sleep, timeout};
 
@@ -133,7 +133,7 @@ async fn member_that_waits_for_rebalance_holds_no_request_memory() {
     let mut busy = Client::new(&server);
     assert_eq!(busy.call(&join(0), 2).await.error_code, 0);
     send_and_stall(&server, "User:member", encode_frame(&join(500_000), 2, 1).freeze());
-    let members = |broker: &straum::broker::Broker| {
+    let members = |broker: &straum_broker::broker::Broker| {
         broker.coordinator().groups().get(&group_id("g")).map(|group| group.member_count())
     };
     while server.broker.read(members).await.unwrap() != Some(2) {}
@@ -349,7 +349,7 @@ async fn history_is_charged_for_as_long_as_it_exists_even_without_a_reader() {
     let unknown = (1..5_000).map(|partition| (partition, idempotent.clone()));
     let frame = encode_frame(&produce_request("t", unknown.collect()), 9, 1).freeze().slice(4..);
 
-    drop(straum::api::dispatch(&frame, memory, &server, &mut session).await.unwrap());
+    drop(straum_broker::api::dispatch(&frame, memory, &server, &mut session).await.unwrap());
     drop(session);
     server.broker.read(|_| ()).await.unwrap();
 

@@ -13,9 +13,9 @@ use kafka_protocol::messages::{
     LeaveGroupRequest, SyncGroupRequest,
 };
 use kafka_protocol::protocol::{Encodable, StrBytes};
-use straum::broker::offset_expiry::ExpirySweep;
-use straum::console::monitoring::render_metrics;
-use straum::groups::lag::LagScan;
+use straum_broker::broker::offset_expiry::ExpirySweep;
+use straum_broker::groups::lag::LagScan;
+use straum_console::monitoring::render_metrics;
 use straum_engine::Engine;
 use tempfile::TempDir;
 

@@ -12,8 +12,8 @@ use ring::hmac;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
 use serde_json::{Value, json};
-use straum::api::server::ServerState;
-use straum::auth::oauth::{ExpectedClaims, OauthValidator};
+use straum_broker::api::server::ServerState;
+use straum_broker::auth::oauth::{ExpectedClaims, OauthValidator};
 use tokio::time::sleep;
 
 use crate::authentication::{can_send_requests, handshake_request, sasl_authenticate_request};

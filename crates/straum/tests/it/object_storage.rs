@@ -7,23 +7,25 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::faulty_store::FaultyStore;
 use bytes::Bytes;
 use object_store::ObjectStoreExt;
 use object_store::path::Path;
-use straum::metrics::Metrics;
-use straum::storage::Store;
-use straum::storage::cluster_storage::ClusterStorage;
-use straum::storage::counted::CountedStore;
-use straum::storage::journal_store::EntryLookup;
-use straum::storage::probe::ProbeError;
-use straum::storage::ring::RING_ENTRIES;
+use straum_broker::metrics::Metrics;
 use straum_engine::JournalId;
 use straum_engine::replica::{
     BlockingObjectStore, JournalEnd, ObjectLocation, PutResponse, encode_empty_entry,
 };
+use straum_storage::Store;
+use straum_storage::cluster_storage::ClusterStorage;
+use straum_storage::counted::CountedStore;
+use straum_storage::journal_store::EntryLookup;
+use straum_storage::metrics::StorageMetrics;
+use straum_storage::probe::ProbeError;
+use straum_storage::ring::RING_ENTRIES;
 use tempfile::TempDir;
 use tokio::runtime::{Handle, Runtime};
+
+use crate::faulty_store::FaultyStore;
 
 fn probe_conditional_writes(
     ignores_if_none_match: bool,
@@ -100,7 +102,7 @@ async fn has_entry(store: &ClusterStorage, position: u64, writer: &str) -> bool 
 /// A store in a directory, and the path of a slot's file.
 fn open_directory(dir: &TempDir) -> (ClusterStorage, impl Fn(u64) -> PathBuf) {
     let url = format!("file://{}", dir.path().display());
-    let store = Store::open(&url, Handle::current(), Metrics::default()).unwrap();
+    let store = Store::open(&url, Handle::current(), StorageMetrics::default()).unwrap();
     (ClusterStorage::in_bucket(store), |slot| {
         dir.path().join(ObjectLocation::Entry(slot).object_key())
     })
@@ -161,7 +163,9 @@ async fn later_entries_are_found_beyond_a_gap_and_around_the_ring() {
 /// slots has wrapped around.
 async fn check_wraparound(url: &str) {
     let open = || {
-        ClusterStorage::in_bucket(Store::open(url, Handle::current(), Metrics::default()).unwrap())
+        ClusterStorage::in_bucket(
+            Store::open(url, Handle::current(), StorageMetrics::default()).unwrap(),
+        )
     };
     let store = open();
     store.objects.probe().await.unwrap();
@@ -215,7 +219,7 @@ fn failure_metric_counts_failed_puts_but_not_conflicts() {
     let full = FaultyStore { is_read_only: true.into(), ..FaultyStore::default() };
     let failures = |inner: FaultyStore| {
         let handle = runtime.handle().clone();
-        let inner = CountedStore::new(inner, metrics.clone());
+        let inner = CountedStore::new(inner, metrics.storage().clone());
         let store = Store::new(Arc::new(inner), Path::default(), None, handle);
         let store = ClusterStorage::in_bucket(store);
         for entry in ["first", "second"] {
@@ -240,7 +244,8 @@ fn invalid_store_url_error_lists_supported_schemes() {
         ("ftp://bucket/prefix", "s3://BUCKET/PREFIX"),
         ("https://example.org/", "s3://BUCKET/PREFIX"),
     ] {
-        let error = Store::open(url, runtime.handle().clone(), Metrics::default()).unwrap_err();
+        let error =
+            Store::open(url, runtime.handle().clone(), StorageMetrics::default()).unwrap_err();
         assert!(error.to_string().contains(reason), "{url}: {error}");
     }
 }
@@ -251,7 +256,8 @@ fn disk_cache_serves_repeated_reads_without_requests() {
     let dir = TempDir::new().unwrap();
     let runtime = Runtime::new().unwrap();
     let metrics = Metrics::default();
-    let mut store = Store::open("memory:///", runtime.handle().clone(), metrics.clone()).unwrap();
+    let mut store =
+        Store::open("memory:///", runtime.handle().clone(), metrics.storage().clone()).unwrap();
     store.enable_disk_cache(dir.path(), 1 << 30).unwrap();
     for number in 0..OBJECTS {
         let object = vec![u8::try_from(number).unwrap(); 5 << 20].into();

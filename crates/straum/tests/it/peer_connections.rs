@@ -3,18 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::{BufMut, BytesMut};
+use kafka_protocol::messages::MetadataRequest;
+use object_store::memory::InMemory;
+use straum_broker::broker::{Broker, BrokerOptions};
+use straum_broker::cluster::handshake::{self, ChannelBinding, ClusterSecret};
+use straum_broker::cluster::peer_connections::{PEER_API_KEY, PEER_API_VERSION};
+use tempfile::TempDir;
+use tokio::time::{sleep, timeout};
+
 use crate::clustered::{ClusteredBroker, run_scenario};
 use crate::common::Client;
 use crate::faulty_store::FaultyStore;
 use crate::tls::CertificateAuthority;
-use bytes::{BufMut, BytesMut};
-use kafka_protocol::messages::MetadataRequest;
-use object_store::memory::InMemory;
-use straum::broker::{Broker, BrokerOptions};
-use straum::cluster::handshake::{self, ChannelBinding, ClusterSecret};
-use straum::cluster::peer_connections::{PEER_API_KEY, PEER_API_VERSION};
-use tempfile::TempDir;
-use tokio::time::{sleep, timeout};
 
 async fn cluster_secret(broker: &ClusteredBroker) -> Option<ClusterSecret> {
     broker.server.broker.read(|broker| handshake::read_secret(broker.engine())).await.unwrap()

@@ -11,9 +11,6 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, SystemTime};
 
-use crate::common::{
-    Client, NON_IDEMPOTENT, batch, encode_frame, offset_commit_request, produce_request, topic_name,
-};
 use kafka_protocol::messages::alter_user_scram_credentials_request::ScramCredentialDeletion;
 use kafka_protocol::messages::create_topics_request::CreatableTopic;
 use kafka_protocol::messages::{
@@ -26,6 +23,10 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use uuid::Uuid;
+
+use crate::common::{
+    Client, NON_IDEMPOTENT, batch, encode_frame, offset_commit_request, produce_request, topic_name,
+};
 
 /// A broker process that is killed on drop.
 pub(crate) struct BrokerProcess {

@@ -15,8 +15,8 @@ use kafka_protocol::messages::describe_client_quotas_request::ComponentData;
 use kafka_protocol::messages::{
     AlterClientQuotasRequest, DescribeClientQuotasRequest, ProduceRequest,
 };
-use straum::api::server::ServerState;
-use straum::metrics::Metrics;
+use straum_broker::api::server::ServerState;
+use straum_broker::metrics::Metrics;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::common::{

@@ -7,9 +7,9 @@ use flate2::write::DeflateEncoder;
 use flate2::{Compression, GzBuilder};
 use kafka_protocol::error::ResponseError;
 use lz4_flex::frame::{BlockMode, FrameEncoder, FrameInfo};
-use straum::protocol::batch::{BatchHeader, EMPTY_HEADER, HEADER_BYTES, encode_header};
-use straum::protocol::compression::Codec;
-use straum::protocol::records::RecordIter;
+use straum_protocol::batch::{BatchHeader, EMPTY_HEADER, HEADER_BYTES, encode_header};
+use straum_protocol::compression::Codec;
+use straum_protocol::records::RecordIter;
 
 use crate::common::{
     Client, NON_IDEMPOTENT, batch_from_body, decode_fetched, encode_records, in_memory_server,

@@ -19,15 +19,16 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use straum::api::server::ServerState;
-use straum::broker::handle::BrokerHandle;
-use straum::broker::{Broker, BrokerOptions};
-use straum::cluster::journal::ClusterJournal;
-use straum::metadata::nodes::BrokerAddress;
-use straum::metadata::registers::{CONTINUATION_PREFIX, delete_register, set_register};
-use straum::metrics::Metrics;
-use straum::storage::cluster_storage::{ClusterStorage, IfEmpty, StorageUrls};
+use straum_broker::api::server::ServerState;
+use straum_broker::broker::handle::BrokerHandle;
+use straum_broker::broker::{Broker, BrokerOptions};
+use straum_broker::cluster::journal::ClusterJournal;
+use straum_broker::metadata::nodes::BrokerAddress;
+use straum_broker::metadata::registers::{CONTINUATION_PREFIX, delete_register, set_register};
+use straum_broker::metrics::Metrics;
 use straum_engine::{Now, WriteBatch, system};
+use straum_storage::cluster_storage::{ClusterStorage, IfEmpty, StorageUrls};
+use straum_storage::metrics::StorageMetrics;
 use tempfile::TempDir;
 use tokio::runtime::Handle;
 use tokio::task::block_in_place;
@@ -124,7 +125,8 @@ impl Location {
 }
 
 async fn open_journal(urls: &StorageUrls, if_empty: IfEmpty) -> ClusterJournal {
-    let store = ClusterStorage::open(urls, if_empty, None, &Metrics::default()).await.unwrap();
+    let store =
+        ClusterStorage::open(urls, if_empty, None, &StorageMetrics::default()).await.unwrap();
     block_in_place(|| ClusterJournal::open(store, 0, Handle::current())).unwrap()
 }
 
@@ -210,7 +212,7 @@ async fn every_kind_of_register_is_in_the_current_fixture_and_in_the_specificati
     let snapshot = open_journal(&urls, IfEmpty::Fail).await;
     let stored: Vec<_> = snapshot.engine().registers("").map(|(name, ..)| name).collect();
 
-    let source = include_str!("../../src/metadata/registers.rs");
+    let source = include_str!("../../../straum-broker/src/metadata/registers.rs");
     let constants = source.lines().filter(|line| line.starts_with("pub const "));
     let names: Vec<_> = constants.map(|line| line.split('"').nth(1).unwrap()).collect();
     assert!(names.contains(&CONTINUATION_PREFIX));

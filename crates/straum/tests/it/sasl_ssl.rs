@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use kafka_protocol::messages::AlterUserScramCredentialsRequest;
 use kafka_protocol::messages::alter_user_scram_credentials_request::ScramCredentialUpsertion;
-use straum::metadata::credentials::ScramMechanism;
+use straum_protocol::scram::ScramMechanism;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

@@ -19,32 +19,32 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
 use std::time::Duration;
 
+use database::SimulatedDatabase;
 use kafka_protocol::messages::{CreateTopicsRequest, FindCoordinatorRequest};
 use kafka_protocol::protocol::{Request, StrBytes};
+use member::{GroupHistory, RebalanceProtocol};
 use object_store::memory::InMemory;
 use object_store::path::Path;
-use straum::api::server::ServerState;
-use straum::broker::cluster_loop::ClusterLoop;
-use straum::broker::handle::BrokerHandle;
-use straum::broker::{Broker, BrokerOptions, FatalError};
-use straum::cluster::journal::ClusterJournal;
-use straum::metadata::nodes::BrokerAddress;
-use straum::metadata::registers;
-use straum::metadata::security_protocol::SecurityProtocol;
-use straum::metadata::shards::Shard;
-use straum::metrics::Metrics;
-use straum::storage::Store;
-use straum::storage::cluster_storage::ClusterStorage;
+use straum_broker::api::server::ServerState;
+use straum_broker::broker::cluster_loop::ClusterLoop;
+use straum_broker::broker::handle::BrokerHandle;
+use straum_broker::broker::{Broker, BrokerOptions, FatalError};
+use straum_broker::cluster::journal::ClusterJournal;
+use straum_broker::metadata::nodes::BrokerAddress;
+use straum_broker::metadata::registers;
+use straum_broker::metadata::security_protocol::SecurityProtocol;
+use straum_broker::metadata::shards::Shard;
+use straum_broker::metrics::Metrics;
 use straum_engine::replica::JournalProfile;
 use straum_engine::{Now, WriteBatch};
+use straum_storage::Store;
+use straum_storage::cluster_storage::ClusterStorage;
 use tokio::runtime::{self, Runtime};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 
 use crate::common::{Client, str_bytes};
 use crate::faulty_store::FaultyStore;
-use database::SimulatedDatabase;
-use member::{GroupHistory, RebalanceProtocol};
 
 /// The interval between iterations of a broker's loop. It also bounds the latency of requests that
 /// need no object storage.

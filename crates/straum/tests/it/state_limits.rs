@@ -8,19 +8,19 @@ use futures_util::future::join_all;
 use kafka_protocol::error::ResponseError::{
     InvalidCommitOffsetSize, InvalidProducerIdMapping, KafkaStorageError, PolicyViolation,
 };
-use straum::api::server::ServerState;
-use straum::broker::{Broker, BrokerOptions, WriteError};
-use straum::cleaner::producers::expire_idle_ids;
-use straum::cleaner::retention::RetentionEnforcer;
-use straum::metadata::acl_binding::{
-    AccessControlEntry, AclBinding, Operation, PatternType, Permission, ResourcePattern,
-    ResourceType,
-};
-use straum::metadata::acls;
-use straum::metadata::registers::{BROKER_CONFIGS, set_register};
+use straum_broker::api::server::ServerState;
+use straum_broker::background::cleaner::producers::expire_idle_ids;
+use straum_broker::background::cleaner::retention::RetentionEnforcer;
+use straum_broker::broker::{Broker, BrokerOptions, WriteError};
+use straum_broker::metadata::acls;
+use straum_broker::metadata::registers::{BROKER_CONFIGS, set_register};
 use straum_engine::{
     Append, Command, Engine, Now, OffsetCommitMode, ProducerEpoch, ProducerSequence, StateSize,
     TransactionEnd, TransactionParticipant, TransactionalProducer, WriteBatch,
+};
+use straum_protocol::acl::{
+    AccessControlEntry, AclBinding, Operation, PatternType, Permission, ResourcePattern,
+    ResourceType,
 };
 
 use crate::common::{

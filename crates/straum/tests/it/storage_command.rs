@@ -111,7 +111,7 @@ impl Broker {
         let mut offset = 0;
         loop {
             let (error, _, bytes) = self.client.fetch("t", offset).await;
-            match straum::protocol::batch::split_batches(&bytes).last() {
+            match straum_protocol::batch::split_batches(&bytes).last() {
                 _ if error != 0 => return Err(records),
                 Some((offsets, _)) => offset = offsets.end.cast_signed(),
                 None => return Ok(records),

@@ -21,14 +21,14 @@ use object_store::client::{
 };
 use object_store::path::Path;
 use object_store::{ClientOptions, ObjectStoreExt};
-use straum::metrics::Metrics;
-use straum::storage::Store;
-use straum::storage::bucket::AdminBucket;
-use straum::storage::cluster_storage::ClusterStorage;
-use straum::storage::probe::ProbeError;
-use straum::storage::requests::RetryingClient;
-use straum::storage::ring::Ring;
+use straum_broker::metrics::Metrics;
 use straum_engine::replica::{BlockingObjectStore, ObjectLocation};
+use straum_storage::Store;
+use straum_storage::bucket::AdminBucket;
+use straum_storage::cluster_storage::ClusterStorage;
+use straum_storage::probe::ProbeError;
+use straum_storage::requests::RetryingClient;
+use straum_storage::ring::Ring;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -180,7 +180,7 @@ impl HttpService for FakeS3 {
 impl HttpConnector for FakeS3 {
     fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
         let server = HttpClient::new(self.clone());
-        Ok(HttpClient::new(RetryingClient::new(server, self.metrics.clone())))
+        Ok(HttpClient::new(RetryingClient::new(server, self.metrics.storage().clone())))
     }
 }
 

@@ -18,12 +18,12 @@ use rcgen::{
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
-use straum::api::server::ServerState;
-use straum::metadata::acl_binding::Operation;
-use straum::metadata::security_protocol::SecurityProtocol;
-use straum::metrics::Metrics;
-use straum::net::listener::{ListenerConfig, accept_connections};
-use straum::net::tls::{TlsAcceptor, TlsFilePaths};
+use straum_broker::api::server::ServerState;
+use straum_broker::metadata::security_protocol::SecurityProtocol;
+use straum_broker::metrics::Metrics;
+use straum_broker::net::listener::{ListenerConfig, accept_connections};
+use straum_broker::net::tls::{TlsAcceptor, TlsFilePaths};
+use straum_protocol::acl::Operation;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -193,7 +193,7 @@ async fn client_certificate_is_verified_in_every_handshake() {
     let listener = ListenerConfig {
         protocol: SecurityProtocol::Ssl,
         tls: Some(ca.create_server_acceptor(dir.path(), true)),
-        client_auth: straum::net::tls::ClientAuth::Required,
+        client_auth: straum_broker::net::tls::ClientAuth::Required,
         ..ListenerConfig::default()
     };
     tokio::spawn(accept_connections(in_memory_server(), socket, listener));

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use straum::metadata::configs::TopicConfigs;
-use straum::metadata::topics;
+use straum_broker::metadata::configs::TopicConfigs;
+use straum_broker::metadata::topics;
 use straum_engine::files::simulated::{DiskFault, SimulatedFileSystem};
 use straum_engine::files::{Directory, File, FileSystem, ReadFile};
 use straum_engine::{
@@ -31,7 +31,10 @@ fn apply_step(n: u32, engine: &mut SimulatedEngine) -> Option<()> {
     let configs = |value: u32| {
         let mut configs = TopicConfigs::default();
         configs
-            .alter("retention.ms", straum::metadata::configs::ConfigChange::Set(&value.to_string()))
+            .alter(
+                "retention.ms",
+                straum_broker::metadata::configs::ConfigChange::Set(&value.to_string()),
+            )
             .ok()?;
         Some(configs)
     };

@@ -18,8 +18,8 @@ use kafka_protocol::messages::{
     DescribeProducersRequest, EndTxnRequest, InitProducerIdRequest, ListTransactionsRequest,
     ProduceRequest, ProducerId, TransactionalId, TxnOffsetCommitRequest,
 };
-use straum::api::server::ServerState;
-use straum::transactions::build_timeout_aborts;
+use straum_broker::api::server::ServerState;
+use straum_broker::background::transactions::build_timeout_aborts;
 use straum_engine::{Now, Outcome};
 
 use crate::common::{

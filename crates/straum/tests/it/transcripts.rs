@@ -8,8 +8,9 @@
 
 use std::fmt::Write;
 
+use straum_broker::api::APIS;
+
 use crate::common::{Client, decode_hex, in_memory_server};
-use straum::api::APIS;
 
 const TRANSCRIPT_PATH: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/transcripts/session.txt");

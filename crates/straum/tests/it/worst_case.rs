@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use kafka_protocol::messages::ApiKey;
-use straum::api::APIS;
-use straum::api::server::ServerState;
+use straum_broker::api::APIS;
+use straum_broker::api::server::ServerState;
 use tokio::time::timeout;
 
 use self::fixture::{Fixture, Scale};

@@ -31,19 +31,21 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::{Decodable, Request};
 use ring::pbkdf2;
 use rustix::time::{ClockId, clock_gettime};
-use straum::api::server::ServerState;
-use straum::broker::handle::BrokerHandle;
-use straum::broker::{Broker, WriteError};
-use straum::cleaner::retention::RetentionEnforcer;
-use straum::groups::offsets::OffsetCommit;
-use straum::metadata::acl_binding::{Operation, PatternType, Permission, ResourceType};
-use straum::metadata::configs::TopicConfigs;
-use straum::metadata::credentials::{self, ScramCredential, ScramMechanism};
-use straum::metadata::{registers, topics};
-use straum::metrics::Metrics;
-use straum::storage::ring::SMALL_ENTRY_BYTES;
+use straum_broker::api::server::ServerState;
+use straum_broker::background::cleaner::retention::RetentionEnforcer;
+use straum_broker::broker::handle::BrokerHandle;
+use straum_broker::broker::{Broker, WriteError};
+use straum_broker::groups::offsets::OffsetCommit;
+use straum_broker::metadata::configs::TopicConfigs;
+use straum_broker::metadata::credentials;
+use straum_broker::metadata::credentials::encode_credential;
+use straum_broker::metadata::{registers, topics};
+use straum_broker::metrics::Metrics;
 use straum_engine::replica::JournalProfile;
 use straum_engine::{Append, Engine, WriteBatch, partition_log, system};
+use straum_protocol::acl::{Operation, PatternType, Permission, ResourceType};
+use straum_protocol::scram::{ScramCredential, ScramMechanism};
+use straum_storage::ring::SMALL_ENTRY_BYTES;
 use tokio::runtime;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
@@ -344,7 +346,7 @@ fn assert_former_coordinator_is_fenced(set_fault: fn(&mut Simulation, u16, bool)
     let staged = spawn_request(&simulation, 3, stage, 5);
     let join = spawn_request(&simulation, 3, join_group(&joined), 3);
     drop(simulation.server(3).broker.run_in_coordinator(|context| {
-        drop(straum::broker::offset_expiry::ExpirySweep::default().step(context));
+        drop(straum_broker::broker::offset_expiry::ExpirySweep::default().step(context));
     }));
     simulation.advance_until(|simulation| {
         simulation.coordinators(1).iter().all(|port| [1, 2].contains(port))
@@ -633,8 +635,12 @@ fn writes_are_invisible_between_apply_and_fsync() {
         );
         let log = partition_log(id.as_u128(), 0);
         batch.push(&OffsetCommit::new(&log, 7, -1, None).commit_command("g"));
-        let credential =
-            ScramCredential::new(ScramMechanism::Sha256, b"salt", 4_096, &[7; 32]).encode();
+        let credential = encode_credential(&ScramCredential::new(
+            ScramMechanism::Sha256,
+            b"salt",
+            4_096,
+            &[7; 32],
+        ));
         batch.push(&registers::set_register(
             &credentials::register_name(ScramMechanism::Sha256, "alice"),
             &credential,

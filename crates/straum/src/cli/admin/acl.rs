@@ -5,15 +5,15 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::Serialize;
 use serde_json::{Value, json};
+use straum_client::Client;
+use straum_protocol::acl::{
+    AccessControlEntry, AclBinding, CLUSTER_RESOURCE_NAME, Operation, PatternType, Permission,
+    ResourcePattern, ResourceType, WILDCARD,
+};
 
 use super::output::{Output, Table, count};
 use super::values::Expected;
 use super::{Action, AdminError, Confirmation, Result};
-use crate::client::Client;
-use crate::metadata::acl_binding::{
-    AccessControlEntry, AclBinding, CLUSTER_RESOURCE_NAME, Operation, PatternType, Permission,
-    ResourcePattern, ResourceType, WILDCARD,
-};
 
 pub(in crate::cli) const EXAMPLES: &str = "
   # Let bob consume the topic fruit in the group shop, and nothing else

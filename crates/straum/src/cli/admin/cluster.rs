@@ -2,11 +2,11 @@
 
 use futures_util::future::join_all;
 use serde_json::json;
+use straum_client::Client;
+use straum_client::configs::{ConfigResource, ConfigSource};
 
 use super::output::{Output, Table, comma_separated, count, or_none, or_unknown, size};
 use super::{Action, AdminError, Confirmation, Result, retention, values};
-use crate::client::Client;
-use crate::client::configs::{ConfigResource, ConfigSource};
 
 pub(in crate::cli) const EXAMPLES: &str = "
   straum cluster status

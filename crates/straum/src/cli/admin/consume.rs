@@ -13,6 +13,13 @@ use std::time::Duration;
 use clap::builder::NonEmptyStringValueParser;
 use futures_util::future::select;
 use kafka_protocol::error::ResponseError;
+use straum_client::consumer::{Consumer, Fetched};
+use straum_client::groups::Offsets;
+use straum_client::membership::Membership;
+use straum_client::offsets::{IsolationLevel, OffsetSpec};
+use straum_client::topics::Topic;
+use straum_client::{Client, TopicPartition, require_all};
+use straum_protocol::records::MAX_DECOMPRESSED_BYTES;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -21,13 +28,6 @@ use super::output::Output;
 use super::record_format::RecordFormat;
 use super::{AdminError, Result, values};
 use crate::cli::client_options::variable;
-use crate::client::consumer::{Consumer, Fetched};
-use crate::client::groups::Offsets;
-use crate::client::membership::Membership;
-use crate::client::offsets::{IsolationLevel, OffsetSpec};
-use crate::client::topics::Topic;
-use crate::client::{Client, TopicPartition, require_all};
-use crate::protocol::records::MAX_DECOMPRESSED_BYTES;
 
 /// The size of the buffer for stdout, in bytes.
 const OUTPUT_BUFFER_BYTES: usize = 64 * 1024;

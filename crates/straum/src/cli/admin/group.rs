@@ -5,15 +5,15 @@ use std::collections::HashMap;
 
 use clap::ArgGroup;
 use serde_json::json;
+use straum_client::configs::{ConfigResource, ConfigSource};
+use straum_client::error::ClientError;
+use straum_client::groups::{Group, ListedGroup, Offsets};
+use straum_client::offsets::OffsetSpec;
+use straum_client::{Client, TopicPartition, require_all};
 
 use super::output::{Output, Table, count, or_none, or_unknown, quoted_list};
 use super::retention::ConfigChange;
 use super::{Action, AdminError, Confirmation, Result, values};
-use crate::client::configs::{ConfigResource, ConfigSource};
-use crate::client::error::ClientError;
-use crate::client::groups::{Group, ListedGroup, Offsets};
-use crate::client::offsets::OffsetSpec;
-use crate::client::{Client, TopicPartition, require_all};
 
 pub(in crate::cli) const EXAMPLES: &str = "
   # Find the groups that lag, and the member that is responsible

@@ -8,11 +8,11 @@ use std::process::ExitCode;
 
 use indicatif::HumanBytes;
 use serde::Serialize;
+use straum_client::configs::{Config, ConfigSource};
+use straum_client::error::ClientError;
 use tabwriter::TabWriter;
 
 use super::{AdminError, Confirmation, Result};
-use crate::client::configs::{Config, ConfigSource};
-use crate::client::error::ClientError;
 
 /// The cell for a value that does not exist.
 const NONE: &str = "-";

@@ -4,11 +4,11 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 
 use clap::builder::NonEmptyStringValueParser;
 use serde_json::json;
+use straum_client::Client;
+use straum_client::producer::{NewRecord, Producer};
 
 use super::output::{Output, count, is_interactive};
 use super::{AdminError, Result, values};
-use crate::client::Client;
-use crate::client::producer::{NewRecord, Producer};
 
 /// The amount of input that is produced at a time if it is available at once, in bytes.
 const CHUNK_BYTES: usize = 1024 * 1024;

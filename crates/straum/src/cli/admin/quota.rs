@@ -1,12 +1,12 @@
 //! `straum quota`: lists, sets and deletes client quotas.
 
 use serde_json::json;
+use straum_client::Client;
+use straum_client::quotas::{Quota, QuotaEntity};
 
 use super::output::{Output, Table, comma_separated};
 use super::values::{self, Expected};
 use super::{Action, AdminError, Confirmation, Result};
-use crate::client::Client;
-use crate::client::quotas::{Quota, QuotaEntity};
 
 pub(in crate::cli) const EXAMPLES: &str = "
   # Limit every user, and give bob more

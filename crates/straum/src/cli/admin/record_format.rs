@@ -5,11 +5,11 @@ use std::io::{self, Write};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
+use straum_client::TopicPartition;
+use straum_client::consumer::Record;
+use straum_decode::{SchemaRegistry, readable_text, schema_id};
 
 use super::output::{Output, escape};
-use crate::client::TopicPartition;
-use crate::client::consumer::Record;
-use crate::schema_registry::{SchemaRegistry, readable_text, schema_id};
 
 const NO_REGISTRY_WARNING: &str = "some records seem to have a schema id, and only their readable \
     text is shown; pass --schema-registry to decode them, or --raw for their bytes";

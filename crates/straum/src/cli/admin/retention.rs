@@ -1,12 +1,12 @@
 //! Asks for confirmation before a config change that would delete existing records.
 
+use straum_client::configs::{Config, ConfigResource, ConfigSource};
+use straum_client::offsets::OffsetSpec;
+use straum_client::{Client, error, require_all};
 use straum_engine::system;
 
 use super::output::{Table, count};
 use super::{Confirmation, Result};
-use crate::client::configs::{Config, ConfigResource, ConfigSource};
-use crate::client::offsets::OffsetSpec;
-use crate::client::{Client, error, require_all};
 
 /// The topic configs that decide when records are deleted.
 pub(super) const RETENTION_CONFIGS: [&str; 3] =

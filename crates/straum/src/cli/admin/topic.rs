@@ -3,6 +3,9 @@
 use clap::{ArgGroup, value_parser};
 use kafka_protocol::error::ResponseError;
 use serde_json::json;
+use straum_client::Client;
+use straum_client::configs::{ConfigResource, ConfigSource};
+use straum_client::topics::NewTopic;
 
 use super::consume::ConsumeArgs;
 use super::output::{
@@ -11,9 +14,6 @@ use super::output::{
 use super::produce::ProduceArgs;
 use super::retention::{self, ConfigChange, RETENTION_CONFIGS};
 use super::{Action, AdminError, Confirmation, Result, values};
-use crate::client::Client;
-use crate::client::configs::{ConfigResource, ConfigSource};
-use crate::client::topics::NewTopic;
 
 pub(in crate::cli) const EXAMPLES: &str = "
   straum topic create fruit --partitions 3 --config retention.ms=1d

@@ -3,14 +3,14 @@
 use std::io;
 
 use serde_json::{Value, json};
+use straum_client::Client;
+use straum_client::users::User;
+use straum_protocol::secret::Secret;
 use zeroize::Zeroizing;
 
 use super::output::{Output, Table, comma_separated, is_interactive};
 use super::{Action, AdminError, Confirmation, Result, values};
 use crate::cli::client_options::{prompt_for_password, read_password_file};
-use crate::client::Client;
-use crate::client::users::User;
-use crate::metadata::secret::Secret;
 
 pub(in crate::cli) const EXAMPLES: &str = "
   # The password is prompted for, or read from stdin or a file

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::client::offsets::OffsetSpec;
+use straum_client::offsets::OffsetSpec;
 
 /// The error for an option value of the wrong form.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

@@ -1,8 +1,8 @@
 //! Tests of the console's actions, and of the ACLs that they need.
 
 use serde_json::{Value, json};
-use straum::metadata::acl_binding::{Operation, PatternType, ResourceType};
-use straum::metadata::security_protocol::SecurityProtocol::SaslPlaintext;
+use straum_broker::metadata::security_protocol::SecurityProtocol::SaslPlaintext;
+use straum_protocol::acl::{Operation, PatternType, ResourceType};
 
 use super::{BrowserTab, join_group, message_texts};
 use crate::authentication::{alter_credentials_request, create_alice};

@@ -17,8 +17,8 @@ use kafka_protocol::messages::{
     JoinGroupResponse, SyncGroupRequest, SyncGroupResponse, TopicName,
 };
 use kafka_protocol::protocol::{Decodable, Encodable, StrBytes};
-use straum::groups::{DelayedResponse, OffsetCommitter};
-use straum::metadata::image::MetadataImage;
+use straum_broker::groups::{DelayedResponse, OffsetCommitter};
+use straum_broker::metadata::image::MetadataImage;
 use tokio::sync::oneshot::error::TryRecvError;
 use uuid::Uuid;
 

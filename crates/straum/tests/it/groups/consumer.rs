@@ -11,12 +11,12 @@ use kafka_protocol::messages::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, TopicName,
 };
 use kafka_protocol::protocol::StrBytes;
-use straum::groups::OffsetCommitter;
-use straum::metadata::configs::TopicConfigs;
-use straum::metadata::image::MetadataImage;
-use straum::metadata::topics;
-use straum::protocol::batch::StaticApiError;
+use straum_broker::groups::OffsetCommitter;
+use straum_broker::metadata::configs::TopicConfigs;
+use straum_broker::metadata::image::MetadataImage;
+use straum_broker::metadata::topics;
 use straum_engine::{Engine, WriteBatch};
+use straum_protocol::batch::StaticApiError;
 use uuid::Uuid;
 
 use super::{

@@ -10,14 +10,14 @@ use kafka_protocol::messages::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, JoinGroupRequest,
     JoinGroupResponse, SyncGroupRequest,
 };
-use straum::groups::coordinator::GroupCoordinator;
-use straum::groups::{AnyGroup, ClientInfo, Groups};
-use straum::metadata::acls::AclOptions;
-use straum::metadata::clients::ANONYMOUS;
-use straum::metadata::configs::TopicConfigs;
-use straum::metadata::image::MetadataImage;
-use straum::metadata::shards::Shard;
-use straum::metadata::topics;
+use straum_broker::groups::coordinator::GroupCoordinator;
+use straum_broker::groups::{AnyGroup, ClientInfo, Groups};
+use straum_broker::metadata::acls::AclOptions;
+use straum_broker::metadata::clients::ANONYMOUS;
+use straum_broker::metadata::configs::TopicConfigs;
+use straum_broker::metadata::image::MetadataImage;
+use straum_broker::metadata::shards::Shard;
+use straum_broker::metadata::topics;
 use straum_engine::{Engine, WriteBatch};
 use uuid::Uuid;
 

@@ -246,7 +246,7 @@ impl Broker {
             let response = self.call(&fetch_request(topic, &[0], offset), 11).await?;
             let partition = response.responses.first()?.partitions.first()?;
             let bytes = partition.records.as_deref().unwrap_or_default();
-            let Some((offsets, _)) = straum::protocol::batch::split_batches(bytes).last() else {
+            let Some((offsets, _)) = straum_protocol::batch::split_batches(bytes).last() else {
                 return (partition.error_code == 0).then_some(values);
             };
             offset = offsets.end.cast_signed();

@@ -13,9 +13,9 @@ use kafka_protocol::messages::{
     HeartbeatRequest, InitProducerIdResponse, ShareGroupDescribeRequest, SyncGroupRequest,
     TransactionalId,
 };
-use straum::api::server::ServerState;
-use straum::metadata::credentials::ScramMechanism;
-use straum::metadata::topics::ReplicaPlacement;
+use straum_broker::api::server::ServerState;
+use straum_broker::metadata::topics::ReplicaPlacement;
+use straum_protocol::scram::ScramMechanism;
 
 use super::NODE_ID;
 use crate::admin::reassign;

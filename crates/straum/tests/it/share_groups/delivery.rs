@@ -12,9 +12,9 @@ use kafka_protocol::error::ResponseError::{
 use kafka_protocol::messages::ShareFetchResponse;
 use kafka_protocol::messages::share_fetch_request::ForgottenTopic;
 use kafka_protocol::records::RecordBatchDecoder;
-use straum::broker::Broker;
-use straum::protocol::records::put_record;
+use straum_broker::broker::Broker;
 use straum_engine::{Append, Command, WriteBatch};
+use straum_protocol::records::put_record;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 

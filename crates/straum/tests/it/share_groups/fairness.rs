@@ -8,8 +8,8 @@ use kafka_protocol::error::ResponseError::{
 };
 use kafka_protocol::messages::ShareFetchRequest;
 use kafka_protocol::messages::share_fetch_request::{FetchPartition, FetchTopic};
-use straum::api::server::ServerState;
-use straum::broker::BrokerOptions;
+use straum_broker::api::server::ServerState;
+use straum_broker::broker::BrokerOptions;
 use straum_engine::{Command, Engine};
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;

@@ -9,13 +9,13 @@ use kafka_protocol::error::ResponseError::{
     TopicAuthorizationFailed,
 };
 use kafka_protocol::messages::share_fetch_request::FetchPartition;
-use straum::broker::BrokerOptions;
-use straum::limits::connections::Connection;
-use straum::limits::memory::CONNECTION_BYTES;
-use straum::metadata::acl_binding::{Operation, PatternType, ResourceType};
-use straum::metadata::registers::set_register;
-use straum::net::listener::{ListenerConfig, accept_connections};
+use straum_broker::broker::BrokerOptions;
+use straum_broker::limits::connections::Connection;
+use straum_broker::limits::memory::CONNECTION_BYTES;
+use straum_broker::metadata::registers::set_register;
+use straum_broker::net::listener::{ListenerConfig, accept_connections};
 use straum_engine::{Engine, StateSize};
+use straum_protocol::acl::{Operation, PatternType, ResourceType};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
 

@@ -11,7 +11,7 @@ use kafka_protocol::messages::{
     DeleteTopicsRequest, ListGroupsRequest, OffsetDeleteRequest, ShareGroupDescribeRequest,
     ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse,
 };
-use straum::groups::share_group_register;
+use straum_broker::groups::share_group_register;
 
 use super::offsets::alter_request;
 use crate::clustered::{ClusteredBroker, order_coordinator_first, run_scenario};

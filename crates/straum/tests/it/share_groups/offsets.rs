@@ -16,7 +16,7 @@ use kafka_protocol::messages::{
     AlterShareGroupOffsetsRequest, DeleteGroupsRequest, DeleteShareGroupOffsetsRequest,
     DescribeShareGroupOffsetsRequest, ShareFetchRequest,
 };
-use straum::protocol::share_offsets;
+use straum_protocol::share_offsets;
 
 use super::membership::heartbeat;
 use crate::common::{

@@ -14,9 +14,9 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::{Decodable, Request};
 use kafka_protocol::records::{Record, RecordBatchDecoder};
-use straum::api::server::ServerState;
-use straum::broker::Broker;
-use straum::shares::run_maintenance;
+use straum_broker::api::server::ServerState;
+use straum_broker::background::share_groups::run_maintenance;
+use straum_broker::broker::Broker;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use straum::api::server::ServerState;
+use straum_broker::api::server::ServerState;
 use tokio::time::sleep;
 
 use super::queue::{

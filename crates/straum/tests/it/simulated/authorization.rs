@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kafka_protocol::messages::{CreateAclsRequest, DeleteAclsRequest};
-use straum::broker::BrokerOptions;
-use straum::metadata::acl_binding::Operation;
-use straum::metadata::acls::AclOptions;
+use straum_broker::broker::BrokerOptions;
+use straum_broker::metadata::acls::AclOptions;
+use straum_protocol::acl::Operation;
 
 use super::Simulation;
 use super::requests::{create_topic, join_group};

@@ -14,10 +14,9 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use kafka_protocol::error::ResponseError;
 use object_store::{ObjectStore, Result};
-use straum::broker::FatalError;
-use straum::cluster::history::JournalError;
-use straum::metadata::registers::set_register;
-use straum::storage::journal_store::{EntryLookup, JournalStore};
+use straum_broker::broker::FatalError;
+use straum_broker::cluster::history::JournalError;
+use straum_broker::metadata::registers::set_register;
 use straum_engine::admin::StoredEntry;
 use straum_engine::replica::{
     JournalEnd, JournalProfile, ObjectLocation, PutResponse, entry_checksum,
@@ -26,6 +25,7 @@ use straum_engine::{
     Append, Command, DeadLetters, Position, ShareAction, ShareCommand, ShareRanges, Transition,
     WriteBatch,
 };
+use straum_storage::journal_store::{EntryLookup, JournalStore};
 use tokio::time::sleep;
 
 use super::Simulation;

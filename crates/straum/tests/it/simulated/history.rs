@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::TryStreamExt;
 use object_store::ObjectStoreExt;
 use object_store::path::Path;
-use straum::metadata::registers::set_register;
+use straum_broker::metadata::registers::set_register;
 
 use super::Simulation;
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use kafka_protocol::messages::DescribeConfigsRequest;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
-use straum::broker::{Broker, BrokerOptions};
-use straum::metadata::acls::AclOptions;
+use straum_broker::broker::{Broker, BrokerOptions};
+use straum_broker::metadata::acls::AclOptions;
 
 use super::Simulation;
 use super::requests::{create_topic, delete_topic};

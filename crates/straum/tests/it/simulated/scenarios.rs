@@ -13,8 +13,8 @@ use kafka_protocol::messages::{
     DescribeGroupsRequest, GroupId, JoinGroupRequest, ListGroupsRequest,
 };
 use object_store::ObjectStore;
-use straum::broker::Broker;
-use straum::metadata::registers::set_register;
+use straum_broker::broker::Broker;
+use straum_broker::metadata::registers::set_register;
 use straum_engine::WriteBatch;
 
 use super::member::{PARTITIONS, RebalanceProtocol};
@@ -292,7 +292,7 @@ fn coordinator_expires_offsets_of_empty_groups() {
     simulation.advance(seconds(63));
     for port in 1..=3 {
         let expired = simulation.server(port).broker.run_in_coordinator(|context| {
-            drop(straum::broker::offset_expiry::ExpirySweep::default().step(context));
+            drop(straum_broker::broker::offset_expiry::ExpirySweep::default().step(context));
         });
         simulation.wait_for(expired).unwrap();
         simulation.advance(seconds(3));

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use kafka_protocol::error::ResponseError::InvalidUpdateVersion;
 use kafka_protocol::messages::MetadataRequest;
-use straum::broker::{Broker, BrokerOptions};
-use straum::metadata::cluster_version::{ClusterVersion, SupportedVersions};
+use straum_broker::broker::{Broker, BrokerOptions};
+use straum_broker::metadata::cluster_version::{ClusterVersion, SupportedVersions};
 
 use super::load::Load;
 use super::member::{PARTITIONS, RebalanceProtocol};

@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 use std::{env, iter, thread};
 
 use fastrand::Rng;
-use straum::api::APIS;
+use straum_broker::api::APIS;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};

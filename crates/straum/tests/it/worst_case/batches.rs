@@ -5,9 +5,9 @@ use std::io::Write;
 use bytes::Bytes;
 use flate2::write::GzEncoder;
 use flate2::{Compression, Crc};
-use straum::protocol::batch::{EMPTY_HEADER, HEADER_BYTES, encode_header};
-use straum::protocol::compression::Codec;
-use straum::protocol::records::put_record;
+use straum_protocol::batch::{EMPTY_HEADER, HEADER_BYTES, encode_header};
+use straum_protocol::compression::Codec;
+use straum_protocol::records::put_record;
 
 use crate::common::{NON_IDEMPOTENT, ProducerFields, batch, batch_from_body};
 

@@ -7,7 +7,7 @@
 //! null, unless the case is about that array.
 
 use kafka_protocol::messages::ApiKey;
-use straum::protocol::schema::FieldKind;
+use straum_protocol::schema::FieldKind;
 
 /// Returns the hints for an API, separated by spaces.
 pub(super) fn hints(key: ApiKey) -> Option<&'static str> {

@@ -5,9 +5,9 @@ use std::io::Write;
 
 use bytes::{BufMut, Bytes};
 use fastrand::Rng;
-use straum::api::ApiSpec;
-use straum::metadata::acl_binding::Operation;
-use straum::protocol::schema::{Field, FieldKind};
+use straum_broker::api::ApiSpec;
+use straum_protocol::acl::Operation;
+use straum_protocol::schema::{Field, FieldKind};
 
 use super::fixture::{Fixture, Group, Topic, Transaction};
 use super::hints::{guess, hints};

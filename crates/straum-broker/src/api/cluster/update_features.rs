@@ -1,0 +1,88 @@
+//! `UpdateFeatures`: raises the cluster version (KIP-584). Kafka's own features accept only the
+//! level that they already have.
+
+use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::update_features_request::FeatureUpdateKey;
+use kafka_protocol::messages::update_features_response::UpdatableFeatureResult;
+use kafka_protocol::messages::{UpdateFeaturesRequest, UpdateFeaturesResponse};
+use straum_engine::WriteBatch;
+
+use super::api_versions::FEATURES;
+use crate::api::admin::{AdminOperation, ApiError};
+use crate::api::call::{ApiCall, CloseConnection};
+use crate::api::error_code_and_message;
+use crate::broker::Broker;
+use crate::metadata::acls::Resource;
+use crate::metadata::cluster_version::ClusterVersion;
+use crate::metadata::registers::{CLUSTER_VERSION, set_register};
+
+/// The first version without a result for each feature.
+const FIRST_VERSION_WITHOUT_RESULTS: i16 = 2;
+
+pub(crate) async fn handle(
+    call: ApiCall,
+    request: UpdateFeaturesRequest,
+) -> Result<UpdateFeaturesResponse, CloseConnection> {
+    let admin = AdminOperation::start(&call, request.timeout_ms).await?;
+    // An older broker that registers after this read stops when it sees the new version.
+    let limit = call.server.broker.read_applied(Broker::max_cluster_version).await?;
+    let updates = &request.feature_updates;
+    let own_updates = updates.iter().filter(|update| &*update.feature == ClusterVersion::FEATURE);
+    let target = own_updates.map(|update| update.max_version_level).max();
+    let audit = target.map(|level| {
+        let details = format_args!("{}={level}", ClusterVersion::FEATURE);
+        call.context.audit(Resource::Cluster, details).unless(request.validate_only)
+    });
+    let result = admin.propose(|image| {
+        call.context.authorizer(image).authorize_cluster().map_err(|error| {
+            (error, "updating features requires Alter on the cluster".to_owned())
+        })?;
+        let current = image.cluster_version();
+        let mut batch = WriteBatch::default();
+        updates.iter().try_for_each(|update| validate(update, current, limit))?;
+        if let Some(level) = target.filter(|level| level.cast_unsigned() > current.level)
+            && !request.validate_only
+        {
+            batch.require_version(CLUSTER_VERSION, current.epoch);
+            batch.push(&set_register(CLUSTER_VERSION, level.to_string().as_bytes()));
+        }
+        Ok((batch, ()))
+    });
+    let (error_code, message) = error_code_and_message(result.await);
+    if let Some(audit) = audit {
+        audit.finish(error_code);
+    }
+    let has_results = error_code == 0 && call.context.version < FIRST_VERSION_WITHOUT_RESULTS;
+    let results = updates.iter().filter(|_| has_results).map(|update| {
+        UpdatableFeatureResult::default()
+            .with_feature(update.feature.clone())
+            .with_error_message(None)
+    });
+    Ok(UpdateFeaturesResponse::default()
+        .with_error_code(error_code)
+        .with_error_message(message)
+        .with_results(results.collect()))
+}
+
+fn validate(
+    update: &FeatureUpdateKey,
+    current: ClusterVersion,
+    (max_level, limiting_broker): (u16, i32),
+) -> Result<(), ApiError> {
+    let name = update.feature.as_str();
+    let requested = update.max_version_level;
+    let reason = if name != ClusterVersion::FEATURE {
+        let level = FEATURES.iter().find(|(known, _)| *known == name).map_or(0, |(_, it)| *it);
+        (requested != level).then(|| format!("this broker supports only version {level}"))
+    } else if requested < current.level.cast_signed() {
+        Some(format!("the cluster has version {}, which cannot be lowered", current.level))
+    } else {
+        let is_unsupported = requested.cast_unsigned() > max_level.max(current.level);
+        is_unsupported
+            .then(|| format!("broker {limiting_broker} supports at most version {max_level}"))
+    };
+    reason.map_or(Ok(()), |reason| {
+        let message = format!("invalid update version {requested} for feature {name}: {reason}");
+        Err((ResponseError::InvalidUpdateVersion, message))
+    })
+}

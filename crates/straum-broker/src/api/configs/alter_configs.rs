@@ -1,0 +1,37 @@
+//! `AlterConfigs`: replaces all configs of a topic or group, or all cluster-wide broker configs.
+//! Configs that the request omits revert to their defaults.
+
+use kafka_protocol::messages::alter_configs_response::AlterConfigsResourceResponse;
+use kafka_protocol::messages::{AlterConfigsRequest, AlterConfigsResponse};
+
+use super::incremental_alter_configs::{ConfigAlteration, alter_configs, require_value};
+use crate::api::call::{ApiCall, CloseConnection};
+use crate::api::error_code_and_message;
+use crate::metadata::configs::ConfigChange;
+
+pub(crate) async fn handle(
+    call: ApiCall,
+    request: AlterConfigsRequest,
+) -> Result<AlterConfigsResponse, CloseConnection> {
+    let alterations = request.resources.iter().map(|resource| {
+        let changes = resource.configs.iter().map(|config| {
+            Ok((
+                &*config.name,
+                ConfigChange::Set(require_value(&config.name, config.value.as_deref())?),
+            ))
+        });
+        let resource = (resource.resource_type, &*resource.resource_name);
+        ConfigAlteration { resource, resets_others: true, changes: changes.collect() }
+    });
+    let alterations: Vec<_> = alterations.collect();
+    let results = alter_configs(&call, &alterations, request.validate_only).await?;
+    let responses = request.resources.iter().zip(results).map(|(resource, result)| {
+        let (error_code, message) = error_code_and_message(result);
+        AlterConfigsResourceResponse::default()
+            .with_resource_type(resource.resource_type)
+            .with_resource_name(resource.resource_name.clone())
+            .with_error_code(error_code)
+            .with_error_message(message)
+    });
+    Ok(AlterConfigsResponse::default().with_responses(responses.collect()))
+}

@@ -1,0 +1,274 @@
+//! `DescribeConfigs`: lists topic, group and broker configs, with their sources.
+
+use std::collections::HashSet;
+use std::mem;
+
+use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
+use kafka_protocol::messages::describe_configs_response::{
+    DescribeConfigsResourceResult, DescribeConfigsResult, DescribeConfigsSynonym,
+};
+use kafka_protocol::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
+use kafka_protocol::protocol::StrBytes;
+use tracing::level_filters::LevelFilter;
+
+use crate::api::call::{ApiCall, CloseConnection, RequestContext};
+use crate::api::{to_api_error, to_wire_message, to_wire_string};
+use crate::auth::authorizer::Authorizer;
+use crate::broker::Broker;
+use crate::metadata::config_defs::{CONFIG_DEFS, ConfigDef, ConfigEffect};
+use crate::metadata::configs::{BrokerConfigs, ConfigSource, TopicConfigs};
+use crate::metadata::group_configs::GroupConfigs;
+
+/// Kafka's resource type for topics.
+pub(crate) const TOPIC_RESOURCE: i8 = 2;
+/// Kafka's resource type for brokers. The name is a node id, or empty for all brokers.
+pub(crate) const BROKER_RESOURCE: i8 = 4;
+/// Kafka's resource type for a broker's log levels. The name is a node id.
+pub(crate) const BROKER_LOGGER_RESOURCE: i8 = 8;
+/// Kafka's resource type for subscriptions to client telemetry (KIP-714), of which there are none.
+pub(crate) const CLIENT_METRICS_RESOURCE: i8 = 16;
+/// Kafka's resource type for groups.
+pub(crate) const GROUP_RESOURCE: i8 = 32;
+
+/// Kafka's config source for log levels.
+const LOGGER_CONFIG_SOURCE: i8 = 6;
+
+/// Kafka's config type for strings.
+const STRING_CONFIG_TYPE: i8 = 2;
+
+/// A resource whose configs are described.
+enum ConfigResource<'a> {
+    Topic(&'a TopicConfigs),
+    Group(GroupConfigs<'a>),
+    /// This broker.
+    Broker(&'a BrokerConfigs),
+    /// The cluster-wide dynamic broker configs.
+    AllBrokers(&'a BrokerConfigs),
+    BrokerLogger,
+    ClientMetrics,
+}
+
+pub(crate) async fn handle(
+    call: ApiCall,
+    mut request: DescribeConfigsRequest,
+) -> Result<DescribeConfigsResponse, CloseConnection> {
+    call.read_barrier().await?;
+    let mut resources = mem::take(&mut request.resources);
+    let mut seen = HashSet::new();
+    resources
+        .retain(|resource| seen.insert((resource.resource_type, resource.resource_name.clone())));
+    for keys in resources.iter_mut().flat_map(|resource| &mut resource.configuration_keys) {
+        keys.sort_unstable();
+    }
+    let describe = move |broker: &Broker,
+                         context: &RequestContext,
+                         resource: &DescribeConfigsResource| {
+        let result = DescribeConfigsResult::default()
+            .with_resource_type(resource.resource_type)
+            .with_resource_name(resource.resource_name.clone());
+        let resolved = match resolve_resource(broker, &context.authorizer(broker.image()), resource)
+        {
+            Ok(resolved) => resolved,
+            Err((error, reason)) => {
+                let result = result.with_error_code(error.code());
+                return result.with_error_message(Some(to_wire_message(&reason)));
+            }
+        };
+        let mut configs: Vec<_> = CONFIG_DEFS
+            .iter()
+            .filter_map(|def| describe_config(&resolved, def, &request))
+            .collect();
+        match resolved {
+            ConfigResource::Broker(_) => configs.extend(broker_identity_configs(broker, context)),
+            ConfigResource::BrokerLogger => configs.push(root_logger_config()),
+            _ => {}
+        }
+        if let Some(keys) = resource.configuration_keys.as_ref().filter(|keys| !keys.is_empty()) {
+            configs.retain(|config| keys.binary_search(&config.name).is_ok());
+            configs.shrink_to_fit(); // Only the retained ones are charged.
+        }
+        result.with_configs(configs)
+    };
+    Ok(DescribeConfigsResponse::default().with_results(call.read_each(resources, describe).await?))
+}
+
+fn resolve_resource<'a>(
+    broker: &'a Broker,
+    authorizer: &Authorizer<'a>,
+    resource: &DescribeConfigsResource,
+) -> Result<ConfigResource<'a>, (ResponseError, String)> {
+    let name = &*resource.resource_name;
+    match resource.resource_type {
+        TOPIC_RESOURCE => Ok(ConfigResource::Topic(
+            &authorizer.topic_with_valid_name(name).map_err(to_api_error)?.configs,
+        )),
+        BROKER_RESOURCE => {
+            authorizer.authorize_cluster().map_err(to_api_error)?;
+            if name.is_empty() {
+                return Ok(ConfigResource::AllBrokers(broker.image().broker_configs()));
+            }
+            validate_broker_id(broker.node_id(), name)?;
+            Ok(ConfigResource::Broker(broker.image().broker_configs()))
+        }
+        BROKER_LOGGER_RESOURCE => {
+            authorizer.authorize_cluster().map_err(to_api_error)?;
+            validate_broker_id(broker.node_id(), name).map(|()| ConfigResource::BrokerLogger)
+        }
+        CLIENT_METRICS_RESOURCE => {
+            authorizer.authorize_cluster().map_err(to_api_error)?;
+            Ok(ConfigResource::ClientMetrics)
+        }
+        GROUP_RESOURCE => {
+            authorize_group_resource(authorizer, name)?;
+            Ok(ConfigResource::Group(broker.image().group_configs(name)))
+        }
+        other => Err(unsupported_resource_error(other)),
+    }
+}
+
+/// Authorizes access to a group's configs, and checks its id.
+pub(crate) fn authorize_group_resource(
+    authorizer: &Authorizer<'_>,
+    id: &str,
+) -> Result<(), (ResponseError, String)> {
+    authorizer.authorize_group(id).map_err(to_api_error)?;
+    if id.is_empty() {
+        return Err((ResponseError::InvalidRequest, "the group id must not be empty".into()));
+    }
+    Ok(())
+}
+
+/// Checks that a resource's name is this broker's id.
+pub(crate) fn validate_broker_id(node_id: i32, name: &str) -> Result<(), (ResponseError, String)> {
+    if name == node_id.to_string() {
+        return Ok(());
+    }
+    let name = format!("{name:.100}"); // Escaping can make it six times as long.
+    let reason = format!(
+        "unexpected broker id: expected {node_id} or an empty string, but received {name:?}"
+    );
+    Err((ResponseError::InvalidRequest, reason))
+}
+
+/// Returns the error for a resource type that has no configs to set.
+pub(crate) fn unsupported_resource_error(resource_type: i8) -> (ResponseError, String) {
+    let reason = match resource_type {
+        BROKER_LOGGER_RESOURCE => "the log level cannot be changed at runtime: use --log-level",
+        CLIENT_METRICS_RESOURCE => "client telemetry (KIP-714) is not supported",
+        _ => "unknown resource type",
+    };
+    (ResponseError::InvalidRequest, reason.into())
+}
+
+/// Returns Kafka's code for a config source.
+pub(crate) fn config_source_code(source: ConfigSource) -> i8 {
+    match source {
+        ConfigSource::Topic => 1,
+        ConfigSource::DynamicBroker => 3,
+        ConfigSource::StaticBroker => 4,
+        ConfigSource::Default => 5,
+        ConfigSource::Group => 8,
+    }
+}
+
+/// Describes one config of a resource. Returns `None` if the resource does not have that config.
+fn describe_config(
+    resource: &ConfigResource<'_>,
+    def: &ConfigDef,
+    request: &DescribeConfigsRequest,
+) -> Option<DescribeConfigsResourceResult> {
+    let (name, (value, source)) = match resource {
+        ConfigResource::Topic(configs) => (def.topic?, configs.value(def)),
+        ConfigResource::Group(configs) => (def.group?, configs.value(def)),
+        ConfigResource::Broker(configs) | ConfigResource::AllBrokers(configs) => {
+            (def.broker?, configs.value(def))
+        }
+        ConfigResource::BrokerLogger | ConfigResource::ClientMetrics => return None,
+    };
+    let source_code = match (resource, source) {
+        (_, ConfigSource::Default) if def.is_hidden() => return None,
+        // Report these as dynamic configs of this broker, the only kind that Kafka's tools show.
+        (ConfigResource::Broker(_), ConfigSource::DynamicBroker) => 2,
+        (ConfigResource::AllBrokers(configs), _) if !configs.dynamic_configs.contains_key(name) => {
+            return None;
+        }
+        _ => config_source_code(source),
+    };
+    let mut described = DescribeConfigsResourceResult::default()
+        .with_name(StrBytes::from_static_str(name))
+        .with_value(Some(to_wire_string(&value)))
+        .with_read_only(matches!(def.effect, ConfigEffect::ReadOnly(_)))
+        .with_config_source(source_code)
+        .with_config_type(def.values.config_type());
+    if request.include_synonyms {
+        let synonym = |name, value: &str, source| {
+            let synonym = DescribeConfigsSynonym::default().with_name(to_wire_string(name));
+            synonym.with_value(Some(to_wire_string(value))).with_source(source)
+        };
+        let is_override = matches!(source, ConfigSource::Topic | ConfigSource::Group);
+        let own_name = name;
+        let name = def.broker.unwrap_or(name);
+        let first_name = if is_override { own_name } else { name };
+        described.synonyms.push(synonym(first_name, &value, source_code));
+        let static_value = match resource {
+            ConfigResource::Topic(configs) => configs.broker_defaults().static_value(def),
+            ConfigResource::Group(configs) => configs.broker_defaults().static_value(def),
+            ConfigResource::Broker(configs) | ConfigResource::AllBrokers(configs) => {
+                configs.static_value(def)
+            }
+            ConfigResource::BrokerLogger | ConfigResource::ClientMetrics => None,
+        };
+        if let Some(value) = static_value.filter(|_| source != ConfigSource::StaticBroker) {
+            let source_code = config_source_code(ConfigSource::StaticBroker);
+            described.synonyms.push(synonym(name, &value, source_code));
+        }
+        if source != ConfigSource::Default {
+            described.synonyms.push(synonym(
+                name,
+                def.default,
+                config_source_code(ConfigSource::Default),
+            ));
+        }
+    }
+    described.documentation =
+        request.include_documentation.then(|| to_wire_string(&def.effect.documentation()));
+    Some(described)
+}
+
+/// Returns the level of the broker's only logger (KIP-412).
+fn root_logger_config() -> DescribeConfigsResourceResult {
+    DescribeConfigsResourceResult::default()
+        .with_name(StrBytes::from_static_str("root"))
+        .with_value(Some(to_wire_string(&LevelFilter::current().to_string().to_uppercase())))
+        .with_read_only(true)
+        .with_config_source(LOGGER_CONFIG_SOURCE)
+        .with_config_type(STRING_CONFIG_TYPE)
+}
+
+/// Returns the read-only configs that identify this broker: its id, listener and data directory.
+fn broker_identity_configs(
+    broker: &Broker,
+    context: &RequestContext,
+) -> Vec<DescribeConfigsResourceResult> {
+    let node = &context.client.broker;
+    let protocol = context.client.protocol;
+    let id = broker.node_id().to_string();
+    let authorizer = if broker.image().acls().are_enforced() { "built-in" } else { "" };
+    let configs = [
+        ("advertised.listeners", format!("{protocol}://{}:{}", &*node.host, node.port)),
+        ("authorizer.class.name", authorizer.to_owned()),
+        ("broker.id", id.clone()),
+        ("log.dirs", broker.data_dir().display().to_string()),
+        ("node.id", id),
+    ];
+    let described = configs.map(|(name, value)| {
+        DescribeConfigsResourceResult::default()
+            .with_name(to_wire_string(name))
+            .with_value(Some(to_wire_string(&value)))
+            .with_read_only(true)
+            .with_config_source(config_source_code(ConfigSource::StaticBroker))
+            .with_config_type(STRING_CONFIG_TYPE)
+    });
+    described.into()
+}

@@ -1,0 +1,159 @@
+//! `DescribeShareGroupOffsets`: returns the start offsets and the lag of share groups (KIP-932,
+//! KIP-1226). An unknown group, topic or partition gets -1 for both, and no error.
+
+use std::collections::{BTreeMap, HashSet};
+
+use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup as RequestedGroup;
+use kafka_protocol::messages::{DescribeShareGroupOffsetsRequest, GroupId, TopicName};
+use kafka_protocol::protocol::Decodable;
+use straum_protocol::share_offsets::{self, GroupOffsets, PartitionOffsets, TopicOffsets};
+
+use crate::api::call::{
+    ApiCall, CloseConnection, GroupReadError, PendingResponse, RequestContext, ResponseFramer,
+    ResponseResult, with_coordinator_timeout,
+};
+use crate::api::error_codes::ResponseErrors;
+use crate::api::slices::Owning;
+use crate::api::{saturating_i64, to_error_code, to_wire_string};
+use crate::broker::Broker;
+use crate::broker::coordination::CoordinatorContext;
+use crate::groups::lag::retained_offsets;
+
+/// The memory of a partition, in bytes: in the list of those to read, as read, and encoded.
+const PARTITION_BYTES: usize = 256;
+
+/// The memory of a topic without its name, in bytes.
+const TOPIC_BYTES: usize = 384;
+
+/// The indexes of partitions, by topic.
+type Partitions = Vec<(TopicName, Vec<i32>)>;
+
+pub(crate) fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection> {
+    // Version 1 is the same as version 0, which is all that the decoder knows.
+    let request = DescribeShareGroupOffsetsRequest::decode(&mut call.body.clone(), 0)
+        .map_err(|error| CloseConnection(format!("cannot decode the request: {error}")))?;
+    let call = call.clone();
+    let mut requested = request.groups;
+    let mut seen = HashSet::new();
+    requested.retain(|group| seen.insert(group.group_id.clone()));
+    Ok(Box::pin(async move {
+        call.fresh_image().await?;
+        let entry = |group: &RequestedGroup| GroupOffsets {
+            id: group.group_id.0.clone(),
+            ..GroupOffsets::default()
+        };
+        let mut groups: Vec<_> = requested.iter().map(entry).collect();
+        match read_groups(&call, requested, &mut groups).await {
+            Ok(()) => {}
+            Err(GroupReadError::Close(error)) => return Err(error),
+            Err(GroupReadError::Code(error)) => {
+                for group in &mut groups {
+                    group.error_code = error.code();
+                }
+            }
+        }
+        encode(&call, &groups)
+    }))
+}
+
+/// Fills in `groups`, which has an entry for each requested group.
+async fn read_groups(
+    call: &ApiCall,
+    requested: Vec<RequestedGroup>,
+    groups: &mut [GroupOffsets],
+) -> Result<(), GroupReadError> {
+    let barrier =
+        async { call.read_barrier().await.map_err(|_| ResponseError::CoordinatorNotAvailable) };
+    let image = with_coordinator_timeout(barrier).await?;
+    let selections = call.read_each_in_coordinator(requested, |coordinator, context, group| {
+        let selected = select_partitions(coordinator, context, group);
+        let topic_bytes = |(name, indexes): &(TopicName, Vec<i32>)| {
+            TOPIC_BYTES + 2 * name.len() + indexes.len() * PARTITION_BYTES
+        };
+        let bytes = selected.iter().flatten().map(topic_bytes).sum();
+        Owning(selected, bytes)
+    });
+    let mut topics = Vec::new();
+    for (position, Owning(selected, _)) in selections.await?.into_iter().enumerate() {
+        groups[position].error_code = to_error_code(&selected);
+        for (name, indexes) in selected.unwrap_or_default() {
+            topics.push(((position, GroupId(groups[position].id.clone()), name), indexes));
+        }
+    }
+    let read = call.read_each_partition(topics.into_iter(), |broker, context, key, index| {
+        let (_, group, topic) = key;
+        Owning(read_partition(broker, context, group, (topic, *index)), 0)
+    });
+    let topics = read.await?;
+    let authorizer = call.context.authorizer(&image);
+    for ((position, _, TopicName(name)), partitions) in topics {
+        let id = authorizer.topic(&name).map(|topic| topic.id).unwrap_or_default();
+        let partitions = partitions.into_iter().map(|Owning(partition, _)| partition).collect();
+        groups[position].topics.push(TopicOffsets { name, id, partitions });
+    }
+    Ok(())
+}
+
+/// Returns the requested partitions. If there is no list, those are all in which the group has
+/// state, and that the client may describe.
+fn select_partitions(
+    coordinator: &mut CoordinatorContext<'_>,
+    context: &RequestContext,
+    requested: &RequestedGroup,
+) -> Result<Partitions, ResponseError> {
+    let id = &requested.group_id;
+    context.authorizer(coordinator.broker().image()).authorize_group(id)?;
+    let group = coordinator.group(id)?;
+    if let Some(topics) = &requested.topics {
+        return Ok(topics
+            .iter()
+            .map(|it| (it.topic_name.clone(), it.partitions.clone()))
+            .collect());
+    }
+    let authorizer = context.authorizer(group.image);
+    let mut topics = BTreeMap::new();
+    let logs = group.engine.share_partitions(id).map(|(log, _)| log);
+    for (topic, index) in logs.filter_map(|log| authorizer.partition_of_log(log)) {
+        topics.entry(&*topic.name).or_insert_with(Vec::new).push(index);
+    }
+    let topics = topics.into_iter().map(|(name, mut indexes)| {
+        indexes.sort_unstable();
+        (TopicName(to_wire_string(name)), indexes)
+    });
+    Ok(topics.collect())
+}
+
+fn read_partition(
+    broker: &Broker,
+    context: &RequestContext,
+    group: &str,
+    (topic, index): (&str, i32),
+) -> PartitionOffsets {
+    let unknown = PartitionOffsets { index, start_offset: -1, lag: -1, error_code: 0 };
+    let log = match context.authorizer(broker.image()).log_name(topic, index) {
+        Ok(log) => log,
+        Err(ResponseError::UnknownTopicOrPartition) => return unknown,
+        Err(error) => return PartitionOffsets { error_code: error.code(), ..unknown },
+    };
+    let Some(share) = broker.engine().share_partition(group, log) else { return unknown };
+    let retained = retained_offsets(broker.engine(), log);
+    PartitionOffsets {
+        start_offset: saturating_i64(share.start_offset(retained.start)),
+        lag: saturating_i64(share.lag(retained)),
+        ..unknown
+    }
+}
+
+fn encode(call: &ApiCall, groups: &[GroupOffsets]) -> ResponseResult {
+    let mut errors = ResponseErrors::default();
+    for group in groups {
+        errors.insert(group.error_code);
+        for partition in group.topics.iter().flat_map(|topic| &topic.partitions) {
+            errors.insert(partition.error_code);
+        }
+    }
+    let mut out = call.response_framer().write_header(true, 0);
+    share_offsets::encode_response(groups, call.context.version, &mut out);
+    ResponseFramer::finish(out, Vec::new(), errors)
+}

@@ -1,0 +1,417 @@
+//! Share sessions. A session lives in the memory of one broker, and belongs to the connection that
+//! opened it. Its id is what holds locks, so closing it releases them.
+
+use std::collections::{BTreeMap, HashMap};
+use std::mem;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+
+use futures_util::FutureExt;
+use futures_util::future::{join_all, maybe_done};
+use kafka_protocol::error::ResponseError;
+use kafka_protocol::protocol::StrBytes;
+use straum_engine::{Command, LockSelector, ShareAction, ShareCommand, WriteBatch, partition_log};
+use straum_protocol::convert::lossless_cast;
+use straum_protocol::share::{PartitionId, ShareRequest};
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use uuid::Uuid;
+
+use crate::api::call::ApiCall;
+use crate::background::share_groups::{count_releases, delivery_rules};
+use crate::broker::Broker;
+use crate::broker::handle::BrokerHandle;
+use crate::limits::memory::SessionMemory;
+use crate::limits::per_user::PerUser;
+use crate::metrics::{Metrics, ShareEvent};
+
+/// The epoch of the request that opens a session.
+pub(super) const INITIAL_EPOCH: i32 = 0;
+
+/// The epoch of the request that closes a session.
+pub(super) const FINAL_EPOCH: i32 = -1;
+
+/// The memory of a session without its group id and partitions, and of each partition, in bytes.
+const SESSION_BYTES: usize = 1_024;
+const PARTITION_BYTES: usize = 48;
+
+/// The size up to which a session may use the memory that larger ones must leave free, in bytes.
+const SMALL_SESSION_BYTES: usize = 8 * 1024;
+
+/// Clients open one session per connection. The limit keeps one from taking those of all others.
+const MAX_SESSIONS_PER_CONNECTION: usize = 8;
+
+/// The number of partitions whose locks one write releases.
+const MAX_RELEASES_PER_WRITE: usize = 100;
+
+/// The size of a user's releases in flight, and the cost of one without its group id, in bytes.
+/// Those of closed connections belong to no request, so the broker's thread runs them first.
+const MAX_RELEASING_BYTES: usize = 4 << 20;
+const RELEASE_BYTES: usize = 256;
+
+/// The delivery limit for the release after an eviction: the highest count that a response can
+/// carry. The client may never have got the records, and any other client can cause an eviction.
+const DELIVERY_LIMIT_AFTER_EVICTION: u16 = i16::MAX.unsigned_abs();
+
+/// Member ids are no secret, and a client must not choose what one with other permissions fetches.
+/// The key therefore includes all that ACLs are matched against.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct SessionKey {
+    group: StrBytes,
+    member: StrBytes,
+    principal: StrBytes,
+    host: StrBytes,
+}
+
+/// The share sessions of a broker.
+#[derive(Debug)]
+pub(in crate::api) struct ShareSessions {
+    sessions: Mutex<HashMap<SessionKey, Arc<ShareSession>>>,
+    /// The number of sessions so far. Each starts at the next partition, since it may fetch only once.
+    opened_count: AtomicUsize,
+    /// Has a receiver for each session, until it is closed and its release has been tried.
+    unreleased: watch::Sender<()>,
+    /// A quarter of the clients' share, in bytes. A session's memory is never reclaimed, so without
+    /// this limit, idle connections could starve all requests.
+    memory: Arc<Semaphore>,
+    /// [`MAX_RELEASING_BYTES`] permits.
+    releasing: PerUser<Semaphore>,
+    broker: BrokerHandle,
+    metrics: Metrics,
+}
+
+#[derive(Debug)]
+pub(super) struct ShareSession {
+    /// Random, since it must differ from that of any session on any broker.
+    pub(super) id: u64,
+    /// Held until a write with acknowledgements completes. Each can take as long as the session
+    /// has runs of records, which is known only once the previous one has been applied.
+    pub(super) acknowledging: Arc<tokio::sync::Mutex<()>>,
+    /// What the last fetch that a quota admitted was charged, in bytes.
+    pub(super) last_charged_bytes: AtomicU64,
+    key: SessionKey,
+    user_hash: u64,
+    state: Mutex<SessionState>,
+    _unreleased: watch::Receiver<()>,
+}
+
+#[derive(Debug, Default)]
+struct SessionState {
+    /// The epoch of the next request.
+    next_epoch: i32,
+    partitions: BTreeMap<PartitionId, SessionPartition>,
+    /// Selects the first partition of the next fetch. Only a fetch that acquires records advances
+    /// it: if other requests did, they could take the same partitions' turns every time.
+    rotation: usize,
+    is_closed: bool,
+    /// Whether it is about to be closed because it cannot grow, which counts as an eviction.
+    lacks_memory: bool,
+    memory: Option<(SessionMemory, OwnedSemaphorePermit)>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct SessionPartition {
+    is_fetched: bool,
+    /// Whether the session has ever tried to acquire records here. They stay locked if the
+    /// partition is forgotten.
+    may_hold_locks: bool,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A connection's part in share sessions. Dropping it closes those that the connection has opened.
+#[derive(Debug, Default)]
+pub(crate) struct ShareConnection {
+    /// The broker's sessions, once the connection has opened one.
+    registry: OnceLock<Arc<ShareSessions>>,
+    /// Weak, so that a closed session is freed at once.
+    opened: Mutex<Vec<Weak<ShareSession>>>,
+}
+
+impl Drop for ShareConnection {
+    fn drop(&mut self) {
+        if let Some(registry) = self.registry.get() {
+            for session in lock(&self.opened).iter().filter_map(Weak::upgrade) {
+                registry.close_in_background(&session);
+            }
+        }
+    }
+}
+
+impl ShareSessions {
+    pub(in crate::api) fn new(broker: BrokerHandle, metrics: Metrics) -> Arc<Self> {
+        let (sessions, opened_count, unreleased) = Default::default();
+        let memory = Arc::new(Semaphore::new(broker.memory().clients_bytes / 4));
+        let releasing = PerUser::new(|| Semaphore::new(MAX_RELEASING_BYTES));
+        Arc::new(Self { sessions, opened_count, unreleased, memory, releasing, broker, metrics })
+    }
+
+    /// Makes a session's reservation cover `bytes`. Returns whether there is memory for that. If
+    /// not, the session keeps what it has, because it stays in memory until its locks are released.
+    fn reserve(&self, call: &ApiCall, state: &mut SessionState, bytes: usize) -> bool {
+        let held = state.memory.as_ref().map(|(memory, _)| memory);
+        let growth_bytes = bytes.saturating_sub(held.map_or(0, SessionMemory::bytes));
+        if growth_bytes == 0 {
+            return true;
+        }
+        let headroom_bytes = self.broker.memory().clients_bytes / 8;
+        if bytes > SMALL_SESSION_BYTES
+            && growth_bytes + headroom_bytes > self.memory.available_permits()
+        {
+            return false;
+        }
+        // Any connection may continue a session, but a reservation would keep a closed one charged.
+        let account = held.map_or(call.scope.memory.account(), SessionMemory::account);
+        let Ok(permits) = u32::try_from(growth_bytes) else { return false };
+        let permit = Arc::clone(&self.memory).try_acquire_many_owned(permits).ok();
+        let Some((growth, permit)) = account.try_reserve_spare(growth_bytes).zip(permit) else {
+            return false;
+        };
+        if let Some((memory, held_permit)) = &mut state.memory {
+            memory.resize(bytes); // Takes the place of `growth`.
+            held_permit.merge(permit);
+        } else {
+            state.memory = Some((SessionMemory::new(growth), permit));
+        }
+        true
+    }
+
+    /// Resolves when every session has ended, and the write that releases its locks is complete.
+    pub(in crate::api) async fn wait_until_released(&self) {
+        self.unreleased.closed().await;
+    }
+
+    /// Returns the session of a request, after opening it or checking the request's epoch, and
+    /// updating its partitions.
+    pub(super) fn begin_request(
+        self: &Arc<Self>,
+        call: &ApiCall,
+        request: &ShareRequest,
+        max_sessions: usize,
+    ) -> Result<Arc<ShareSession>, ResponseError> {
+        let key = SessionKey {
+            group: request.group.clone(),
+            member: request.member.clone(),
+            principal: call.context.client.principal.clone(),
+            host: call.context.client.host.clone(),
+        };
+        let session = match request.epoch {
+            INITIAL_EPOCH if request.limits.is_none() => {
+                Err(ResponseError::InvalidShareSessionEpoch)
+            }
+            INITIAL_EPOCH if request.acknowledgements().next().is_some() => {
+                Err(ResponseError::InvalidRequest)
+            }
+            INITIAL_EPOCH => self.open(call, key, max_sessions),
+            _ => lock(&self.sessions).get(&key).cloned().ok_or(ResponseError::ShareSessionNotFound),
+        }?;
+        let mut state = lock(&session.state);
+        state.advance(request)?;
+        let bytes = SESSION_BYTES + request.group.len() + state.partitions.len() * PARTITION_BYTES;
+        let has_memory = request.epoch == FINAL_EPOCH || self.reserve(call, &mut state, bytes);
+        state.lacks_memory |= !has_memory;
+        drop(state);
+        if !has_memory {
+            self.close_in_background(&session);
+            return Err(ResponseError::ShareSessionLimitReached);
+        }
+        Ok(session)
+    }
+
+    /// Opens a session. If the member has one already, it keeps that and its locks on the same
+    /// connection. One of another connection is closed.
+    fn open(
+        self: &Arc<Self>,
+        call: &ApiCall,
+        key: SessionKey,
+        max_sessions: usize,
+    ) -> Result<Arc<ShareSession>, ResponseError> {
+        let connection = &call.context.producer_history.shares;
+        connection.registry.get_or_init(|| Arc::clone(self));
+        let mut opened = lock(&connection.opened);
+        opened.retain(|session| session.upgrade().is_some_and(|it| !lock(&it.state).is_closed));
+        if let Some(session) = opened.iter().filter_map(Weak::upgrade).find(|it| it.key == key) {
+            return Ok(session);
+        }
+        let mut sessions = lock(&self.sessions);
+        if opened.len() >= MAX_SESSIONS_PER_CONNECTION
+            || sessions.len() >= max_sessions && !sessions.contains_key(&key)
+        {
+            return Err(ResponseError::ShareSessionLimitReached);
+        }
+        let rotation = self.opened_count.fetch_add(1, Ordering::Relaxed);
+        let state = Mutex::new(SessionState { rotation, ..SessionState::default() });
+        let (high, low) = Uuid::new_v4().as_u64_pair(); // Each half has a few fixed bits.
+        let session = Arc::new(ShareSession {
+            id: high ^ low,
+            acknowledging: Arc::default(),
+            last_charged_bytes: AtomicU64::new(0),
+            key: key.clone(),
+            user_hash: call.scope.user_hash,
+            state,
+            _unreleased: self.unreleased.subscribe(),
+        });
+        opened.push(Arc::downgrade(&session));
+        let replaced = sessions.insert(key, Arc::clone(&session));
+        self.metrics.set_share_sessions(sessions.len());
+        drop(sessions);
+        if let Some(replaced) = replaced {
+            self.close_in_background(&replaced);
+        }
+        Ok(session)
+    }
+
+    fn close_in_background(&self, session: &Arc<ShareSession>) {
+        let released = self.close(session);
+        if let Ok(runtime) = Handle::try_current() {
+            runtime.spawn(released);
+        }
+    }
+
+    /// Closes a session and proposes to release its locks. Resolves when that has been tried: if it
+    /// fails, the locks expire.
+    pub(super) fn close(&self, session: &Arc<ShareSession>) -> impl Future<Output = ()> + use<> {
+        let mut sessions = lock(&self.sessions);
+        if sessions.get(&session.key).is_some_and(|current| current.id == session.id) {
+            sessions.remove(&session.key);
+        }
+        self.metrics.set_share_sessions(sessions.len());
+        drop(sessions);
+        let closed = SessionState { is_closed: true, ..SessionState::default() };
+        let SessionState { partitions, memory, lacks_memory, .. } =
+            mem::replace(&mut *lock(&session.state), closed);
+        let is_evicted = lacks_memory
+            || memory.as_ref().is_some_and(|(memory, _)| memory.account().is_evicted());
+        let held = partitions.into_iter().filter(|(_, partition)| partition.may_hold_locks);
+        let held: Vec<_> = held.map(|(id, _)| id).collect();
+        let writes = held.chunks(MAX_RELEASES_PER_WRITE).map(|partitions| {
+            let session = Arc::clone(session);
+            let partitions = partitions.to_vec();
+            let broker = self.broker.clone();
+            let releasing = Arc::clone(self.releasing.get(session.user_hash));
+            let bytes = partitions.len() * (RELEASE_BYTES + session.key.group.len());
+            let metrics = self.metrics.clone();
+            async move {
+                let _permit =
+                    releasing.acquire_many(lossless_cast(bytes.min(MAX_RELEASING_BYTES))).await;
+                let build =
+                    move |broker: &_| (session.build_release(broker, &partitions, is_evicted), ());
+                if let Ok(((), Ok(outcomes))) = broker.propose_with(build).await {
+                    count_releases(&metrics, ShareEvent::Released, &outcomes);
+                }
+            }
+        });
+        let mut writes = Box::pin(maybe_done(join_all(writes)));
+        // Unless the user is at its limit, they are queued before the first fetch of a successor.
+        tokio::task::unconstrained(writes.as_mut()).now_or_never();
+        let session = Arc::clone(session);
+        async move {
+            writes.await;
+            drop((session, memory));
+        }
+    }
+}
+
+impl SessionState {
+    /// Applies a request's epoch and partitions.
+    fn advance(&mut self, request: &ShareRequest) -> Result<(), ResponseError> {
+        match request.epoch {
+            _ if self.is_closed => return Err(ResponseError::ShareSessionNotFound),
+            FINAL_EPOCH => return Ok(()),
+            INITIAL_EPOCH => self.partitions.retain(|_, partition| partition.forget()),
+            epoch if epoch == self.next_epoch => {}
+            _ => return Err(ResponseError::InvalidShareSessionEpoch),
+        }
+        self.next_epoch = request.epoch.checked_add(1).unwrap_or(1);
+        if request.limits.is_some() {
+            for id in request.partitions.keys() {
+                self.partitions.entry(*id).or_default().is_fetched = true;
+            }
+        }
+        for id in &request.forgotten {
+            if self.partitions.get_mut(id).is_some_and(|partition| !partition.forget()) {
+                self.partitions.remove(id);
+            }
+        }
+        Ok(())
+    }
+
+    fn next_partitions(&self, limit: usize) -> Vec<PartitionId> {
+        let fetched = self.partitions.iter().filter(|(_, partition)| partition.is_fetched);
+        let mut partitions = Vec::with_capacity(limit);
+        partitions.extend(fetched.map(|(id, _)| *id).take(limit));
+        let first = self.rotation % partitions.len().max(1);
+        partitions.rotate_left(first);
+        partitions
+    }
+}
+
+impl SessionPartition {
+    /// Stops fetching. Returns whether the session must still remember the partition.
+    fn forget(&mut self) -> bool {
+        self.is_fetched = false;
+        self.may_hold_locks
+    }
+}
+
+impl ShareSession {
+    pub(super) fn partition_count(&self) -> usize {
+        lock(&self.state).partitions.len()
+    }
+
+    /// Returns up to `limit` partitions for the next fetch. Each takes its turn at being the first.
+    pub(super) fn next_partitions(&self, limit: usize) -> Vec<PartitionId> {
+        lock(&self.state).next_partitions(limit)
+    }
+
+    /// Lets the next partition go first from now on.
+    pub(super) fn rotate(&self) {
+        lock(&self.state).rotation += 1;
+    }
+
+    /// Announces an acquisition, and returns whether it may be proposed. Call this in the job that
+    /// proposes it, so that the release of a closing session comes later.
+    pub(super) fn begin_acquisition(&self, id: PartitionId) -> bool {
+        let mut state = lock(&self.state);
+        state.partitions.get_mut(&id).map(|partition| partition.may_hold_locks = true).is_some()
+    }
+
+    fn build_release(
+        &self,
+        broker: &Broker,
+        partitions: &[PartitionId],
+        is_evicted: bool,
+    ) -> WriteBatch {
+        let image = broker.image();
+        let group = &*self.key.group;
+        let mut batch = WriteBatch::default();
+        image.require_group_configs(&mut batch, group);
+        let mut rules = delivery_rules(&image.group_settings(group).share);
+        if is_evicted {
+            rules.delivery_limit = DELIVERY_LIMIT_AFTER_EVICTION;
+        }
+        let action = ShareAction::Release { locks: LockSelector::Session(self.id), rules };
+        for (topic, index) in partitions {
+            let log = &partition_log(topic.as_u128(), index.cast_unsigned());
+            batch.push(&Command::Share(ShareCommand { group, log, action }));
+        }
+        batch
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fetch_allocates_only_for_the_partitions_that_it_has_reserved() {
+        let fetched = SessionPartition { is_fetched: true, may_hold_locks: false };
+        let partitions = (0..1_000).map(|index| ((Uuid::nil(), index), fetched)).collect();
+        let state = SessionState { partitions, rotation: 1, ..SessionState::default() };
+        let next = state.next_partitions(3);
+        assert_eq!(next, [1, 2, 0].map(|index| (Uuid::nil(), index)));
+        assert_eq!(next.capacity(), 3);
+    }
+}

@@ -1,0 +1,82 @@
+//! `ShareGroupDescribe`: describes share groups and their members (KIP-932).
+
+use std::sync::Arc;
+
+use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::share_group_describe_response::DescribedGroup;
+use kafka_protocol::messages::{GroupId, ShareGroupDescribeRequest, ShareGroupDescribeResponse};
+
+use super::share_group_heartbeat::not_a_share_group;
+use crate::api::admin::ApiError;
+use crate::api::call::{ApiCall, CoordinatorRequest, GroupReadError, RequestContext};
+use crate::api::groups::consumer_group_describe::authorize_topics;
+use crate::api::slices::Owning;
+use crate::api::{distinct, to_api_error, to_wire_message, validate_group_id};
+use crate::broker::coordination::CoordinatorContext;
+use crate::groups::AnyGroup;
+use crate::groups::share::ShareGroupSnapshot;
+use crate::metadata::acls::Resource;
+
+pub(crate) async fn handle(
+    call: ApiCall,
+    request: Arc<ShareGroupDescribeRequest>,
+) -> Result<ShareGroupDescribeResponse, GroupReadError> {
+    let ids = distinct(request.group_ids.iter().cloned());
+    let snapshots = call.read_each_in_coordinator(ids, |coordinator, context, id| {
+        let snapshot = take_snapshot(coordinator, context, id);
+        let bytes = snapshot.as_ref().map_or_else(|(_, it)| it.len(), |it| it.memory_bytes());
+        Owning((id.clone(), snapshot), 2 * size_of::<DescribedGroup>() + bytes)
+    });
+    let snapshots = snapshots.await?;
+    let image = call.server.broker.image();
+    tokio::task::yield_now().await; // A large request moves to its runtime here.
+    let mut groups = Vec::with_capacity(snapshots.len());
+    for Owning((id, snapshot), _) in snapshots {
+        call.reserve(snapshot.as_ref().map_or(0, |it| it.description_bytes(&image))).await?;
+        let authorizer = call.context.authorizer(&image);
+        let described = snapshot.and_then(|snapshot| {
+            let described = snapshot.describe(&image);
+            let topics = described.members.iter().flat_map(|member| &member.subscribed_topic_names);
+            authorize_topics(topics, &authorizer)?;
+            Ok(described)
+        });
+        let described = match described {
+            Ok(described) if request.include_authorized_operations => described
+                .with_authorized_operations(authorizer.authorized_operations(Resource::Group(&id))),
+            Ok(described) => described,
+            Err((error, reason)) => DescribedGroup::default()
+                .with_error_code(error.code())
+                .with_error_message(Some(to_wire_message(&reason))),
+        };
+        groups.push(described.with_group_id(id));
+    }
+    Ok(ShareGroupDescribeResponse::default().with_groups(groups))
+}
+
+fn take_snapshot(
+    coordinator: &mut CoordinatorContext<'_>,
+    context: &RequestContext,
+    id: &GroupId,
+) -> Result<Box<ShareGroupSnapshot>, ApiError> {
+    let authorized = context.authorizer(coordinator.broker().image()).authorize_group(id);
+    authorized.and_then(|()| validate_group_id(id)).map_err(to_api_error)?;
+    let group = coordinator.group(id).map_err(to_api_error)?;
+    match group.groups.get(id) {
+        Some(AnyGroup::Share(group)) => Ok(Box::new(group.snapshot())),
+        _ => Err(not_a_share_group(&group, id)),
+    }
+}
+
+impl CoordinatorRequest for ShareGroupDescribeRequest {
+    fn group(&self) -> Option<&GroupId> {
+        None
+    }
+
+    fn error_response(&self, error: ResponseError) -> ShareGroupDescribeResponse {
+        let group = |group: &GroupId| {
+            DescribedGroup::default().with_group_id(group.clone()).with_error_code(error.code())
+        };
+        let groups = self.group_ids.iter().map(group).collect();
+        ShareGroupDescribeResponse::default().with_groups(groups)
+    }
+}

@@ -1,0 +1,12 @@
+//! Writing, reading and deleting records.
+
+pub mod decompression;
+pub(super) mod delete_records;
+pub(super) mod describe_producers;
+pub(super) mod fetch;
+pub(super) mod list_offsets;
+pub(super) mod offset_for_leader_epoch;
+pub(super) mod produce;
+pub(super) mod redirect;
+pub mod remote_prefetch;
+pub(super) mod transactional_read;

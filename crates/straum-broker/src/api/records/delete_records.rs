@@ -1,0 +1,111 @@
+//! `DeleteRecords`: deletes a partition's records before an offset. A record batch is deleted once
+//! all its records are. As in Kafka, the request is rejected if `cleanup.policy` is only `compact`.
+
+use std::ops::Range;
+
+use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::delete_records_request::DeleteRecordsPartition;
+use kafka_protocol::messages::delete_records_response::{
+    DeleteRecordsPartitionResult, DeleteRecordsTopicResult,
+};
+use kafka_protocol::messages::{DeleteRecordsRequest, DeleteRecordsResponse};
+use straum_engine::{Command, Offset, Outcome, WriteBatch};
+
+use crate::api::admin::{self, AdminOperation, ApiError, run_concurrently};
+use crate::api::call::{ApiCall, CloseConnection};
+use crate::api::{saturating_i64, to_api_error};
+use crate::audit::RateLimit;
+use crate::metadata::acls::Resource;
+use crate::metadata::image::MetadataImage;
+
+/// Kafka's sentinel for the high watermark.
+const HIGH_WATERMARK: i64 = -1;
+
+pub(crate) async fn handle(
+    call: ApiCall,
+    request: DeleteRecordsRequest,
+) -> Result<DeleteRecordsResponse, CloseConnection> {
+    let (call, admin) = (&call, &AdminOperation::start(&call, request.timeout_ms).await?);
+    let mut truncations = Vec::new();
+    for topic in &request.topics {
+        for partition in &topic.partitions {
+            truncations.push(move || async move {
+                let index = partition.partition_index;
+                let offset = partition.offset;
+                let audit = call.context.audit(
+                    Resource::Topic(&topic.name),
+                    format_args!("partition={index}, offset={offset}"),
+                );
+                let deleted = truncate_partition(call, admin, &topic.name, partition).await;
+                let limit =
+                    deleted.as_ref().is_ok_and(Range::is_empty).then_some(RateLimit::Strict);
+                audit.with_rate_limit(limit).finish(admin::error_code(&deleted));
+                deleted.map(|deleted| deleted.end)
+            });
+        }
+    }
+    let mut results = run_concurrently(call, truncations).await?.into_iter();
+    let topics = request.topics.iter().map(|topic| {
+        let partitions = topic.partitions.iter().zip(&mut results).map(|(partition, start)| {
+            let index = partition.partition_index;
+            let result = DeleteRecordsPartitionResult::default().with_partition_index(index);
+            match start {
+                Ok(start) => result.with_low_watermark(saturating_i64(start)),
+                Err((error, _)) => result.with_low_watermark(-1).with_error_code(error.code()),
+            }
+        });
+        let result = DeleteRecordsTopicResult::default().with_name(topic.name.clone());
+        result.with_partitions(partitions.collect())
+    });
+    Ok(DeleteRecordsResponse::default().with_topics(topics.collect()))
+}
+
+/// Truncates a partition, and returns its log start offsets before and after.
+async fn truncate_partition(
+    call: &ApiCall,
+    admin: &AdminOperation<'_>,
+    topic: &str,
+    requested: &DeleteRecordsPartition,
+) -> Result<Range<Offset>, ApiError> {
+    let log = truncatable_log_name(call, admin.image(), topic, requested.partition_index)?;
+    let log_name = log.to_owned();
+    let bounds =
+        call.server.broker.read_local(move |broker| broker.engine().bounds(&log_name)).await;
+    let bounds = bounds.map_err(|_| to_api_error(ResponseError::RequestTimedOut))?;
+    // The log's end may include records that were produced after a revocation.
+    truncatable_log_name(call, &call.server.broker.image(), topic, requested.partition_index)?;
+    let (old_start, end) = bounds.map_or((0, 0), |it| (it.start_offset, it.next_offset));
+    let before = if requested.offset == HIGH_WATERMARK {
+        Some(end)
+    } else {
+        u64::try_from(requested.offset).ok()
+    };
+    let before = before.filter(|before| *before <= end);
+    let before = before.ok_or_else(|| to_api_error(ResponseError::OffsetOutOfRange))?;
+    let plan = |image: &MetadataImage| -> Result<(WriteBatch, ()), ApiError> {
+        if truncatable_log_name(call, image, topic, requested.partition_index)? != log {
+            return Err(to_api_error(ResponseError::UnknownTopicOrPartition)); // The topic was recreated.
+        }
+        let mut batch = image.require_topic_unchanged(topic);
+        batch.push(&Command::Truncate { log, before });
+        Ok((batch, ()))
+    };
+    match admin.propose_with_outcomes(plan).await?.1[..] {
+        [Outcome::Truncated(start)] => Ok(old_start..start),
+        _ => Ok(0..0), // Nothing was ever appended.
+    }
+}
+
+/// Returns a partition's log name, if the client and `cleanup.policy` allow deleting its records.
+fn truncatable_log_name<'a>(
+    call: &'a ApiCall,
+    image: &'a MetadataImage,
+    topic: &str,
+    partition: i32,
+) -> Result<&'a str, ApiError> {
+    let topic = call.context.authorizer(image).topic(topic).map_err(to_api_error)?;
+    let log = topic.log_name(partition).ok_or(ResponseError::UnknownTopicOrPartition);
+    let is_allowed = topic.configs.has_delete_policy();
+    log.and_then(|log| is_allowed.then_some(log).ok_or(ResponseError::PolicyViolation))
+        .map_err(to_api_error)
+}

@@ -1,0 +1,347 @@
+//! `ListOffsets`: returns a partition's earliest or latest offset, or the offset for a timestamp.
+//! Timestamp searches read files, so they run on a blocking thread. They use the index to find a
+//! batch, and read only a few batches however large the partition is.
+
+use std::cmp::Reverse;
+use std::collections::HashSet;
+use std::iter;
+use std::sync::Arc;
+
+use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::list_offsets_request::ListOffsetsPartition;
+use kafka_protocol::messages::list_offsets_response::{
+    ListOffsetsPartitionResponse, ListOffsetsTopicResponse,
+};
+use kafka_protocol::messages::{ListOffsetsRequest, ListOffsetsResponse, TopicName};
+use straum_engine::{LogBounds, Offset, Payload, ReadBudget, SearchTarget};
+use straum_protocol::batch;
+use straum_protocol::convert::lossless_cast;
+use straum_protocol::names::MAX_TOPIC_NAME_BYTES;
+use straum_protocol::records::{Decompressor, RecordIter};
+
+use crate::api::call::{ApiCall, CloseConnection, RequestContext};
+use crate::api::records::decompression::run_decompression;
+use crate::api::slices::Owning;
+use crate::api::{READ_COMMITTED, find_duplicates, saturating_i64};
+use crate::broker::Broker;
+use crate::broker::handle::run_blocking;
+use crate::limits::memory::READ_THREAD_BYTES;
+
+/// Kafka's sentinel values for the timestamp field.
+const LATEST: i64 = -1;
+const EARLIEST: i64 = -2;
+const MAX_TIMESTAMP: i64 = -3;
+/// The earliest offset that is not in Kafka's tiered storage. Equivalent to `EARLIEST` here.
+const EARLIEST_LOCAL: i64 = -4;
+/// The last offset in Kafka's tiered storage. There is none here.
+const LATEST_TIERED: i64 = -5;
+
+/// The timestamp and the offset in the response if no record matches.
+const NOT_FOUND: (i64, i64) = (-1, -1);
+
+/// A timestamp and an offset for the response. Both are -1 if no record matches.
+type TimestampAndOffset = Result<(i64, i64), ResponseError>;
+
+/// The result of scanning a batch.
+struct ScannedBatch {
+    /// The timestamp and offset of the matching record, if it has not been deleted.
+    found: Option<(i64, i64)>,
+    next_offset: Offset,
+}
+
+/// The result for a partition, or the search that will produce it.
+enum OffsetOrSearch {
+    Resolved(TimestampAndOffset),
+    /// A search for the first record at or after a timestamp. Holds the log name, the timestamp,
+    /// and the offset at which visible records end.
+    ByTimestamp(Arc<str>, u64, Offset),
+    /// A search for the first record with the maximum timestamp, with the same fields as
+    /// `ByTimestamp`. The timestamp is only an upper bound, since its record may have been deleted.
+    ByMaxTimestamp(Arc<str>, u64, Offset),
+}
+
+/// A partition whose log is searched.
+pub(crate) struct SearchedPartition<'a> {
+    pub(crate) topic: &'a str,
+    pub(crate) index: i32,
+    pub(crate) log: Arc<str>,
+}
+
+pub(crate) async fn handle(
+    call: ApiCall,
+    request: ListOffsetsRequest,
+) -> Result<ListOffsetsResponse, CloseConnection> {
+    let version = call.context.version;
+    // A longer name belongs to no topic, and would be hashed once for each of its partitions.
+    let topics = request.topics.iter().filter(|topic| topic.name.len() <= MAX_TOPIC_NAME_BYTES);
+    let partitions = topics.flat_map(|topic| {
+        topic.partitions.iter().map(|partition| (&topic.name, partition.partition_index))
+    });
+    let duplicates = find_duplicates(partitions).into_iter();
+    let duplicates: HashSet<_> = duplicates.map(|(name, index)| (name.clone(), index)).collect();
+    let is_read_committed = request.isolation_level == READ_COMMITTED;
+    let plan = move |broker: &Broker,
+                     context: &RequestContext,
+                     topic: &TopicName,
+                     partition: &ListOffsetsPartition| {
+        let authorizer = context.authorizer(broker.image());
+        let index = partition.partition_index;
+        let log = match authorizer.authorize_topic(topic) {
+            Ok(()) if duplicates.contains(&(topic.clone(), index)) => {
+                Err(ResponseError::InvalidRequest) // As in Kafka.
+            }
+            Ok(()) if !is_supported(partition.timestamp, version) => {
+                Err(ResponseError::UnsupportedVersion)
+            }
+            result => result.and_then(|()| authorizer.log_name(topic, index)),
+        };
+        let lookup = match log {
+            Ok(_) if partition.current_leader_epoch > 0 => {
+                OffsetOrSearch::Resolved(Err(ResponseError::UnknownLeaderEpoch))
+            }
+            Ok(_) if partition.current_leader_epoch < -1 => {
+                OffsetOrSearch::Resolved(Err(ResponseError::FencedLeaderEpoch))
+            }
+            Ok(log) => plan_lookup(broker, log, partition.timestamp, is_read_committed),
+            Err(error) => OffsetOrSearch::Resolved(Err(error)),
+        };
+        Owning((index, lookup), 0)
+    };
+    call.read_barrier().await?;
+    // Once this read resolves, the records it saw are durable, so local reads can find them.
+    let queries = request.topics.into_iter().map(|topic| (topic.name, topic.partitions));
+    let mut topics = Vec::new();
+    for (name, partitions) in call.read_each_partition(queries, plan).await? {
+        let mut responses = Vec::new();
+        for Owning((index, lookup), _) in partitions {
+            let partition = |log| SearchedPartition { topic: &name, index, log };
+            let found = match lookup {
+                OffsetOrSearch::Resolved(found) => found,
+                OffsetOrSearch::ByTimestamp(log, time_ms, end) => filter_visible_offset(
+                    end,
+                    find_by_timestamp(&call, &partition(log), time_ms).await?,
+                ),
+                OffsetOrSearch::ByMaxTimestamp(log, time_ms, end) => filter_visible_offset(
+                    end,
+                    find_max_timestamp(&call, &partition(log), time_ms).await?,
+                ),
+            };
+            responses.push(partition_response(index, found, version));
+        }
+        topics.push(ListOffsetsTopicResponse::default().with_name(name).with_partitions(responses));
+    }
+    Ok(ListOffsetsResponse::default().with_topics(topics))
+}
+
+/// Returns whether a timestamp is a time, or a sentinel that this version has.
+fn is_supported(timestamp: i64, version: i16) -> bool {
+    match timestamp {
+        EARLIEST.. => true,
+        MAX_TIMESTAMP => version >= 7,
+        EARLIEST_LOCAL => version >= 8,
+        LATEST_TIERED => version >= 9,
+        _ => false,
+    }
+}
+
+/// Hides a match at or after `end`, which the client may not read yet, as Kafka does.
+fn filter_visible_offset(end: Offset, found: TimestampAndOffset) -> TimestampAndOffset {
+    found.map(|found| if found.1 < saturating_i64(end) { found } else { NOT_FOUND })
+}
+
+fn plan_lookup(
+    broker: &Broker,
+    log: &str,
+    timestamp: i64,
+    is_read_committed: bool,
+) -> OffsetOrSearch {
+    let Some(LogBounds { start_offset, high_watermark, last_stable_offset, max_time_ms, .. }) =
+        broker.engine().bounds(log)
+    else {
+        // Nothing was ever appended.
+        let is_log_boundary = [LATEST, EARLIEST, EARLIEST_LOCAL].contains(&timestamp);
+        return OffsetOrSearch::Resolved(Ok((-1, if is_log_boundary { 0 } else { -1 })));
+    };
+    // The log may grow before the record is found.
+    let (end, visible_end) = if is_read_committed {
+        (last_stable_offset, last_stable_offset)
+    } else {
+        (high_watermark, Offset::MAX)
+    };
+    match timestamp {
+        LATEST => OffsetOrSearch::Resolved(Ok((-1, saturating_i64(end)))),
+        EARLIEST | EARLIEST_LOCAL => {
+            OffsetOrSearch::Resolved(Ok((-1, saturating_i64(start_offset))))
+        }
+        MAX_TIMESTAMP => OffsetOrSearch::ByMaxTimestamp(log.into(), max_time_ms, visible_end),
+        LATEST_TIERED => OffsetOrSearch::Resolved(Ok(NOT_FOUND)),
+        _ => OffsetOrSearch::ByTimestamp(log.into(), timestamp.cast_unsigned(), visible_end),
+    }
+}
+
+/// Finds the first record at or after a timestamp.
+pub(crate) async fn find_by_timestamp(
+    call: &ApiCall,
+    partition: &SearchedPartition<'_>,
+    time_ms: u64,
+) -> Result<TimestampAndOffset, CloseConnection> {
+    let mut from = 0;
+    let target = SearchTarget::Time(time_ms);
+    loop {
+        match search_and_scan(call, partition, from, target, Some(time_ms)).await? {
+            // Only the batch at the log start offset, or a compacted one, can lack the record.
+            Ok(Some(ScannedBatch { found: None, next_offset })) => from = next_offset,
+            result => {
+                return Ok(result.map(|batch| batch.and_then(|it| it.found).unwrap_or(NOT_FOUND)));
+            }
+        }
+    }
+}
+
+/// Finds the first record with the maximum timestamp. That is `time_ms`, unless its record was
+/// deleted.
+async fn find_max_timestamp(
+    call: &ApiCall,
+    partition: &SearchedPartition<'_>,
+    time_ms: u64,
+) -> Result<TimestampAndOffset, CloseConnection> {
+    let found = find_by_timestamp(call, partition, time_ms).await?;
+    if found != Ok(NOT_FOUND) {
+        return Ok(found);
+    }
+    // The first batch is scanned separately, because its timestamp may be a deleted record's.
+    let mut latest = NOT_FOUND;
+    let mut from = 0;
+    for target in [SearchTarget::Time(0), SearchTarget::MaxTime] {
+        match search_and_scan(call, partition, from, target, None).await? {
+            Ok(Some(ScannedBatch { found, next_offset })) => {
+                latest = found.filter(|found| found.0 > latest.0).unwrap_or(latest);
+                from = next_offset;
+            }
+            Ok(None) => break,
+            Err(error) => return Ok(Err(error)),
+        }
+    }
+    Ok(Ok(latest))
+}
+
+/// Returns the memory of a thread that reads a batch of this size, which it holds twice.
+fn read_memory_bytes(batch_bytes: u64) -> usize {
+    READ_THREAD_BYTES + 2 * lossless_cast::<_, usize>(batch_bytes)
+}
+
+/// Searches for a batch from offset `from` on, and [scans](scan_batch) it.
+async fn search_and_scan(
+    call: &ApiCall,
+    partition: &SearchedPartition<'_>,
+    from: Offset,
+    target: SearchTarget,
+    min_time_ms: Option<u64>,
+) -> Result<Result<Option<ScannedBatch>, ResponseError>, CloseConnection> {
+    // Each blocking job holds this, because it continues if the client hangs up. Jobs that are not
+    // paid for could fill the thread pool, and then wait for each other.
+    let memory = Arc::new(call.scope.memory.account().empty_reservation());
+    let log = Arc::clone(&partition.log);
+    let search = move |broker: &Broker| broker.engine().search_from(&log, from, target);
+    let search = call.plan_read(&memory, search, |it| read_memory_bytes(it.max_payload_bytes()));
+    let Some(search) = search.await? else { return Ok(Ok(None)) };
+    let held = Arc::clone(&memory);
+    let offset = match run_blocking(|| (search.execute(), held).0).await? {
+        Ok(Some(found)) => found.offset.max(from),
+        Ok(None) => return Ok(Ok(None)),
+        Err(error) => {
+            call.server.broker.health().report_corruption(&error);
+            let SearchedPartition { topic, index, .. } = partition;
+            tracing::warn!(topic, partition = index, %error, "timestamp lookup failed");
+            return Ok(Err(ResponseError::KafkaStorageError));
+        }
+    };
+    memory.resize(0);
+    let turns = &memory.account().growth_turns;
+    let mut turn = None;
+    let (payloads, start, is_plain) = loop {
+        let log = Arc::clone(&partition.log);
+        let read = move |broker: &Broker| {
+            let start = broker.engine().bounds(&log)?.start_offset;
+            Some((broker.engine().read(&log, offset, 0, &mut ReadBudget::new(0, 0))?, start))
+        };
+        let read = call.plan_read(&memory, read, |(read, _)| {
+            read_memory_bytes(read.size_bytes().max(read.max_excess_bytes()))
+        });
+        let Some((read, start)) = read.await? else { return Ok(Ok(None)) };
+        let held = Arc::clone(&memory);
+        let Ok(payloads) = run_blocking(|| (read.fetch(), held).0).await? else {
+            return Ok(Err(ResponseError::KafkaStorageError));
+        };
+        let is_compressed = |bytes| batch::read_header(bytes).is_some_and(|it| it.compression != 0);
+        if !payloads.iter().any(|payload| is_compressed(payload.bytes)) {
+            break (payloads, start, true);
+        }
+        turn = turn.or_else(|| turns.try_lock().ok());
+        if turn.is_some() {
+            break (payloads, start, false);
+        }
+        drop(payloads);
+        memory.resize(0);
+        turn = Some(turns.lock().await);
+    };
+    memory.resize(payloads.iter().map(|payload| payload.bytes.len()).sum());
+    let held = Arc::clone(&memory);
+    let scan = move |decompressor: &Decompressor| {
+        let _held = &held;
+        let stored = payloads.iter().next()?;
+        let found = scan_batch(&stored, decompressor, min_time_ms, saturating_i64(start));
+        Some(ScannedBatch { found, next_offset: stored.offset + u64::from(stored.count) })
+    };
+    Ok(Ok(if is_plain {
+        run_blocking(move || scan(&Decompressor::new(0))).await?
+    } else {
+        run_decompression(&memory, 0, scan).await?
+    }))
+}
+
+/// Returns the timestamp and offset of a batch's first record from offset `start` on that reaches
+/// `min_time_ms`, or else that has the maximum timestamp.
+///
+/// As in Kafka, a transaction marker counts as a record. A batch without timestamps, or one that
+/// cannot be decompressed, counts as its first record with the timestamp under which it is indexed.
+fn scan_batch(
+    stored: &Payload<'_>,
+    decompressor: &Decompressor,
+    min_time_ms: Option<u64>,
+    start: i64,
+) -> Option<(i64, i64)> {
+    if batch::is_gap_placeholder(stored.bytes) {
+        return None;
+    }
+    let base = saturating_i64(batch::base_offset(stored));
+    let select = |records: &mut dyn Iterator<Item = (i64, i64)>| {
+        let mut retained = records.filter(|(_, offset)| *offset >= start);
+        match min_time_ms.map(saturating_i64) {
+            Some(min_ms) => retained.find(|(time_ms, _)| *time_ms >= min_ms),
+            None => retained.min_by_key(|(time_ms, _)| Reverse(*time_ms)),
+        }
+    };
+    if let Some(header) = batch::read_header(stored.bytes).filter(|it| it.max_time_ms >= 0)
+        && let Ok(body) = decompressor.decompress(&header, stored.bytes)
+    {
+        let records = RecordIter::new(header, &body);
+        return select(&mut records.map(|it| (it.time_ms, base + i64::from(it.offset_delta))));
+    }
+    select(&mut iter::once((saturating_i64(stored.time_ms), base.max(start))))
+}
+
+fn partition_response(
+    partition: i32,
+    found: TimestampAndOffset,
+    version: i16,
+) -> ListOffsetsPartitionResponse {
+    let response = ListOffsetsPartitionResponse::default().with_partition_index(partition);
+    match found {
+        Ok((time_ms, offset)) => {
+            let epoch = if version >= 4 && offset >= 0 { 0 } else { -1 };
+            response.with_timestamp(time_ms).with_offset(offset).with_leader_epoch(epoch)
+        }
+        Err(error) => response.with_error_code(error.code()).with_timestamp(-1).with_offset(-1),
+    }
+}

@@ -1,0 +1,48 @@
+//! `OffsetForLeaderEpoch`: returns the end offset of a leader epoch. The leader epoch is always 0.
+
+use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::offset_for_leader_epoch_request::OffsetForLeaderPartition;
+use kafka_protocol::messages::offset_for_leader_epoch_response::{
+    EpochEndOffset, OffsetForLeaderTopicResult,
+};
+use kafka_protocol::messages::{
+    OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse, TopicName,
+};
+
+use crate::api::call::{ApiCall, CloseConnection, RequestContext};
+use crate::api::saturating_i64;
+use crate::broker::Broker;
+
+pub(crate) async fn handle(
+    call: ApiCall,
+    request: OffsetForLeaderEpochRequest,
+) -> Result<OffsetForLeaderEpochResponse, CloseConnection> {
+    call.read_barrier().await?;
+    let topics = request.topics.into_iter().map(|topic| (topic.topic, topic.partitions));
+    let topics =
+        call.read_each_partition(topics, epoch_end_offset).await?.map(|(name, partitions)| {
+            OffsetForLeaderTopicResult::default().with_topic(name).with_partitions(partitions)
+        });
+    Ok(OffsetForLeaderEpochResponse::default().with_topics(topics.collect()))
+}
+
+fn epoch_end_offset(
+    broker: &Broker,
+    context: &RequestContext,
+    topic: &TopicName,
+    requested: &OffsetForLeaderPartition,
+) -> EpochEndOffset {
+    let response = EpochEndOffset::default().with_partition(requested.partition);
+    let log = match context.authorizer(broker.image()).log_name(topic, requested.partition) {
+        Ok(log) => log,
+        Err(error) => return response.with_error_code(error.code()),
+    };
+    if requested.current_leader_epoch > 0 {
+        return response.with_error_code(ResponseError::UnknownLeaderEpoch.code());
+    }
+    if requested.leader_epoch != 0 {
+        return response; // No other epoch exists. The fields default to -1.
+    }
+    let high_watermark = broker.engine().bounds(log).map_or(0, |bounds| bounds.high_watermark);
+    response.with_leader_epoch(0).with_end_offset(saturating_i64(high_watermark))
+}

@@ -1,0 +1,10 @@
+//! SASL authentication, users and ACLs.
+
+pub(super) mod alter_user_scram_credentials;
+pub(super) mod create_acls;
+pub(super) mod delegation_tokens;
+pub(super) mod delete_acls;
+pub(super) mod describe_acls;
+pub(super) mod describe_user_scram_credentials;
+pub(super) mod sasl_authenticate;
+pub(super) mod sasl_handshake;

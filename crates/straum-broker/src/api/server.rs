@@ -1,0 +1,125 @@
+//! The broker state that all client connections share.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use straum_engine::system;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::api::error_codes::ResponseErrors;
+use crate::api::queues::share_fetch::selection::ProposedAcquisitions;
+use crate::api::queues::share_fetch::sessions::ShareSessions;
+use crate::api::records::fetch::sessions::FetchSessionCache;
+use crate::api::records::remote_prefetch::RemotePrefetcher;
+use crate::auth::Authenticator;
+use crate::broker::activity::Activity;
+use crate::broker::handle::BrokerHandle;
+use crate::broker::jobs::RequestScope;
+use crate::limits::Limits;
+use crate::limits::per_user::FairLock;
+use crate::metrics::Metrics;
+
+/// How long shutdown waits for clients to read their responses and for the broker to deregister.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The state that all connections share.
+#[derive(Debug)]
+pub struct ServerState {
+    /// The handle of the broker's thread.
+    pub broker: BrokerHandle,
+    /// Counters and histograms.
+    pub metrics: Metrics,
+    /// Whether `/metrics` has series per partition.
+    pub has_partition_metrics: bool,
+    /// The samples for the console's charts.
+    pub activity: Activity,
+    /// The limits on memory and connections.
+    pub limits: Limits,
+    /// The runtime for large requests. Without one, they run on their connection's task, and delay
+    /// the other connections of that thread.
+    pub large_requests: Option<Handle>,
+    /// Held to compile a subscription's pattern there, so that those occupy only one thread.
+    pub(super) pattern_turn: FairLock,
+    /// The SASL authentication state.
+    pub auth: Authenticator,
+    /// The prefetcher for consumers that are catching up from object storage.
+    pub remote_prefetcher: RemotePrefetcher,
+    pub(super) fetch_sessions: Arc<FetchSessionCache>,
+    pub(super) share_sessions: Arc<ShareSessions>,
+    pub(super) share_acquisitions: ProposedAcquisitions,
+    /// Held by the admin request whose large write batch is in flight.
+    pub large_admin_write: FairLock,
+    is_stopping: watch::Sender<bool>,
+    has_left: watch::Sender<bool>,
+}
+
+impl ServerState {
+    /// Creates the state for a broker that accepts up to `max_connections` connections.
+    pub fn new(broker: BrokerHandle, metrics: Metrics, max_connections: u32) -> Self {
+        let pinned = broker.image().pinned_memory().clone();
+        let limits = Limits::new(broker.memory().clients_bytes, pinned, max_connections);
+        Self {
+            auth: Authenticator::new(broker.clone(), max_connections),
+            fetch_sessions: FetchSessionCache::new(&limits.memory),
+            share_sessions: ShareSessions::new(broker.clone(), metrics.clone()),
+            share_acquisitions: ProposedAcquisitions::default(),
+            large_admin_write: FairLock::default(),
+            limits,
+            large_requests: None,
+            pattern_turn: FairLock::default(),
+            activity: Activity::new(system::now()),
+            broker,
+            metrics,
+            has_partition_metrics: true,
+            remote_prefetcher: RemotePrefetcher::default(),
+            is_stopping: watch::Sender::new(false),
+            has_left: watch::Sender::new(false),
+        }
+    }
+
+    /// Counts the errors in the response to a request, and logs those that are denials.
+    pub(super) fn report_errors(&self, request: &RequestScope, errors: &ResponseErrors) {
+        let errors = errors.as_slice();
+        if errors.is_empty() {
+            return;
+        }
+        for error in errors {
+            self.metrics.record_error(request.api_key, *error);
+        }
+        request.missing_permissions.log_denials(&request.client, request.api_key, errors);
+    }
+
+    /// Resolves when shutdown starts.
+    pub async fn wait_for_shutdown(&self) {
+        self.is_stopping.subscribe().wait_for(|is_stopping| *is_stopping).await.ok();
+    }
+
+    /// Resolves when the broker has left its cluster, or has given up on that.
+    pub async fn wait_until_left(&self) {
+        self.has_left.subscribe().wait_for(|has_left| *has_left).await.ok();
+    }
+
+    /// Stops accepting requests. Resolves when all responses are written, the records that share
+    /// consumers hold are released, and the broker has left its cluster, or after eight seconds.
+    pub async fn shut_down(&self) {
+        self.is_stopping.send_replace(true);
+        let clients = async {
+            self.limits.connections.wait_until_closed().await;
+            self.share_sessions.wait_until_released().await;
+        };
+        let leave = async {
+            let deregistered = timeout(SHUTDOWN_TIMEOUT, self.broker.leave_cluster()).await;
+            self.has_left.send_replace(true);
+            deregistered
+        };
+        let (drained, deregistered) = tokio::join!(timeout(SHUTDOWN_TIMEOUT, clients), leave);
+        if drained.is_err() {
+            tracing::warn!("shutting down before all clients have read their responses");
+        }
+        if !matches!(deregistered, Ok(Ok(()))) {
+            tracing::warn!("shutting down without deregistering: storage is slow or unavailable");
+        }
+    }
+}

@@ -1,0 +1,12 @@
+//! Topics, their partitions, and the replicas that the broker advertises for them.
+
+pub(super) mod alter_partition_reassignments;
+pub(super) mod create_partitions;
+pub(super) mod create_topics;
+pub(super) mod delete_topics;
+pub(super) mod describe_topic_partitions;
+pub(super) mod elect_leaders;
+pub(super) mod list_partition_reassignments;
+pub(super) mod metadata;
+pub(super) mod mutation_quota;
+pub(super) mod replicas;

@@ -1,0 +1,19 @@
+//! `ListPartitionReassignments`: lists none, because every reassignment completes at once.
+
+use kafka_protocol::messages::{
+    ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse,
+};
+
+use crate::api::call::{ClusterView, RequestContext};
+use crate::api::to_error_code;
+
+pub(crate) fn handle(
+    view: &ClusterView,
+    _: &ListPartitionReassignmentsRequest,
+    context: &RequestContext,
+) -> ListPartitionReassignmentsResponse {
+    let error_code = to_error_code(&context.authorizer(&view.image).authorize_cluster());
+    ListPartitionReassignmentsResponse::default()
+        .with_error_code(error_code)
+        .with_error_message(None)
+}

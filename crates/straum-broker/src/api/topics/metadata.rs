@@ -1,0 +1,242 @@
+//! `Metadata`: describes brokers, topics and partitions. A requested topic that does not exist is
+//! auto-created, unless the request or the broker configs forbid it.
+
+use std::collections::{HashMap, HashSet};
+
+use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
+use kafka_protocol::messages::metadata_response::{
+    MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic,
+};
+use kafka_protocol::messages::{BrokerId, MetadataRequest, MetadataResponse, TopicName};
+use straum_engine::WriteBatch;
+use straum_protocol::acl::Operation;
+use uuid::Uuid;
+
+use super::mutation_quota::MutationQuota;
+use crate::api::admin::{
+    self, AdminOperation, ApiError, MAX_TIMEOUT_MS, partition_limit_error, run_concurrently,
+};
+use crate::api::call::{ApiCall, CloseConnection, ClusterView, RequestContext, ResponseResult};
+use crate::api::{to_api_error, to_wire_string};
+use crate::auth::authorizer::Authorizer;
+use crate::metadata::acls::Resource;
+use crate::metadata::configs::TopicConfigs;
+use crate::metadata::image::MetadataImage;
+use crate::metadata::nodes::{Node, advertised_replicas};
+use crate::metadata::topics::{self, ReplicaPlacement, Topic, is_valid_name};
+
+/// Kafka's value for authorized operations that were not requested.
+const NOT_REQUESTED: i32 = i32::MIN;
+
+/// The first version that looks up topics by id. Versions 10 and 11 have the field, but not the
+/// meaning.
+const FIRST_VERSION_WITH_ID_LOOKUP: i16 = 12;
+
+/// The memory of a topic, a partition and a replica in a response, in bytes.
+const REPLICA_BYTES: usize = 16;
+const TOPIC_BYTES: usize = 256;
+const PARTITION_BYTES: usize = 208;
+
+pub(crate) async fn handle(call: ApiCall, mut request: MetadataRequest) -> ResponseResult {
+    // Before version 1, an empty list means all topics.
+    request.topics.take_if(|topics| call.context.version == 0 && topics.is_empty());
+    if let Some(topics) = &mut request.topics {
+        let mut seen = HashSet::new();
+        topics.retain_mut(|topic| {
+            // The id takes precedence. Java sends an empty name with it, and librdkafka none.
+            topic.name.take_if(|_| {
+                call.context.version >= FIRST_VERSION_WITH_ID_LOOKUP && !topic.topic_id.is_nil()
+            });
+            seen.insert(topic.name.clone().ok_or(topic.topic_id))
+        });
+    } else {
+        call.expect_elements(call.server.broker.image().total_partitions() as usize);
+    }
+    let errors = auto_create_topics(&call, &request).await?;
+    let view = call.cluster_view().await?;
+    let authorizer = call.context.authorizer(&view.image);
+    let memory_bytes = |topic: &Topic| {
+        let count = |partition| topic.replicas.count(partition).unwrap_or(view.nodes.len());
+        let replicas: usize = (0..topic.partition_count().cast_signed()).map(count).sum();
+        2 * topic.name.len() + topic.logs.len() * PARTITION_BYTES + replicas * REPLICA_BYTES
+    };
+    let bytes: usize = match &request.topics {
+        Some(topics) => {
+            topics.iter().flat_map(|topic| find_topic(&authorizer, topic)).map(memory_bytes).sum()
+        }
+        None => authorizer.topics_from("").map(|topic| TOPIC_BYTES + memory_bytes(topic)).sum(),
+    };
+    call.reserve(bytes).await?;
+    if call.expect_elements(bytes / PARTITION_BYTES) {
+        tokio::task::yield_now().await;
+    }
+    call.encode_response(build_response(&view, &call.context, &request, &errors)).await
+}
+
+fn build_response(
+    ClusterView { image, nodes, node_id }: &ClusterView,
+    context: &RequestContext,
+    request: &MetadataRequest,
+    creation_errors: &HashMap<TopicName, ResponseError>,
+) -> MetadataResponse {
+    let authorizer = context.authorizer(image);
+    let look_up = |requested: &MetadataRequestTopic| match find_topic(&authorizer, requested) {
+        Ok(topic) => describe_topic(nodes, topic),
+        Err(error) => {
+            let error = requested
+                .name
+                .as_ref()
+                .and_then(|name| creation_errors.get(name))
+                .unwrap_or(&error);
+            let id = if requested.name.is_some() { Uuid::nil() } else { requested.topic_id };
+            let failed = MetadataResponseTopic::default().with_error_code(error.code());
+            let is_nullable = context.version >= FIRST_VERSION_WITH_ID_LOOKUP;
+            let name = requested.name.clone().or_else(|| (!is_nullable).then(TopicName::default));
+            failed.with_name(name).with_topic_id(id)
+        }
+    };
+    let mut topics: Vec<_> = match &request.topics {
+        Some(requested) => requested.iter().map(look_up).collect(),
+        None => authorizer.topics_from("").map(|topic| describe_topic(nodes, topic)).collect(),
+    };
+    for topic in topics.iter_mut().filter(|_| request.include_topic_authorized_operations) {
+        if let Some(name) = &topic.name
+            && topic.error_code != ResponseError::TopicAuthorizationFailed.code()
+        {
+            topic.topic_authorized_operations =
+                authorizer.authorized_operations(Resource::Topic(name));
+        }
+    }
+    let brokers = nodes.iter().map(|node| {
+        let broker = MetadataResponseBroker::default().with_node_id(BrokerId(node.id));
+        broker.with_host(node.host.clone()).with_port(node.port).with_rack(node.rack.clone())
+    });
+    let includes_operations = request.include_cluster_authorized_operations;
+    let operations = if includes_operations {
+        authorizer.authorized_cluster_operations()
+    } else {
+        NOT_REQUESTED
+    };
+    MetadataResponse::default()
+        .with_brokers(brokers.collect())
+        .with_cluster_id(image.cluster_id().map(to_wire_string))
+        .with_controller_id(BrokerId(*node_id))
+        .with_topics(topics)
+        .with_cluster_authorized_operations(operations)
+}
+
+/// Auto-creates the requested topics that do not exist. Returns the error for each topic that was
+/// not created.
+async fn auto_create_topics(
+    call: &ApiCall,
+    request: &MetadataRequest,
+) -> Result<HashMap<TopicName, ResponseError>, CloseConnection> {
+    let admin = &AdminOperation::start(call, MAX_TIMEOUT_MS).await?;
+    let authorizer = call.context.authorizer(admin.image());
+    let quota = MutationQuota::new(call, admin.image(), true);
+    let mut creations = Vec::new();
+    for name in request.topics.iter().flatten().filter_map(|topic| topic.name.as_ref()) {
+        if authorizer.topic(name).err() == Some(ResponseError::UnknownTopicOrPartition) {
+            let allows_creation = request.allow_auto_topic_creation;
+            let charge = quota.for_topic();
+            let plan = move |image: &_| {
+                plan_topic_auto_creation(call, image, name, allows_creation, &charge)
+            };
+            let may_create = allows_creation && admin.image().allows_auto_creation(name);
+            creations.push(move || async move {
+                let audit =
+                    call.context.audit(Resource::Topic(name), "auto-creation").unless(!may_create);
+                let created = admin.propose(plan).await;
+                audit.unless(created == Ok(false)).finish(admin::error_code(&created));
+                (name.clone(), created)
+            });
+        }
+    }
+    let results = run_concurrently(call, creations).await?.into_iter();
+    quota.record_throttle();
+    let errors = results.filter_map(|(name, result)| match result.err()?.0 {
+        // Clients treat this error as transient, and the others as fatal.
+        ResponseError::RequestTimedOut => Some((name, ResponseError::LeaderNotAvailable)),
+        // As in Kafka, the topic stays unknown, and the client asks again.
+        ResponseError::ThrottlingQuotaExceeded => None,
+        error => Some((name, error)),
+    });
+    Ok(errors.collect())
+}
+
+/// Builds the write batch that creates a topic, and returns whether that is still necessary.
+fn plan_topic_auto_creation(
+    call: &ApiCall,
+    image: &MetadataImage,
+    name: &str,
+    allows_creation: bool,
+    charge: &impl Fn(u32) -> Result<(), ApiError>,
+) -> Result<(WriteBatch, bool), ApiError> {
+    let authorizer = call.context.authorizer(image);
+    if authorizer.topic(name).is_ok() {
+        return Ok((WriteBatch::default(), false)); // Another client created it first.
+    }
+    let should_create = allows_creation && image.allows_auto_creation(name);
+    let may_create = || {
+        let mut resources = [Resource::Cluster, Resource::Topic(name)].into_iter();
+        resources.any(|resource| authorizer.is_allowed(Operation::Create, resource))
+    };
+    authorizer.authorize_topic(name).map_err(to_api_error)?;
+    if should_create && !may_create() {
+        return Err(to_api_error(ResponseError::TopicAuthorizationFailed));
+    }
+    if !is_valid_name(name) {
+        return Err(to_api_error(ResponseError::InvalidTopicException));
+    }
+    if !should_create {
+        return Err(to_api_error(ResponseError::UnknownTopicOrPartition));
+    }
+    let partitions = image.broker_configs().default_partition_count();
+    if !image.has_capacity_for(partitions) {
+        return Err(partition_limit_error());
+    }
+    charge(partitions)?;
+    let factor = image.broker_configs().default_replication_factor();
+    let mut batch = image.require_topic_unchanged(name);
+    topics::push_upsert_command(
+        &mut batch,
+        name,
+        Uuid::new_v4(),
+        partitions,
+        &TopicConfigs::default(),
+        &ReplicaPlacement { factor, ..ReplicaPlacement::default() },
+    );
+    Ok((batch, true))
+}
+
+fn find_topic<'a>(
+    authorizer: &Authorizer<'a>,
+    requested: &MetadataRequestTopic,
+) -> Result<&'a Topic, ResponseError> {
+    requested
+        .name
+        .as_ref()
+        .map_or_else(|| authorizer.topic_by_id(requested.topic_id), |name| authorizer.topic(name))
+}
+
+/// Returns the broker ids of a partition's replicas, leader first.
+pub(crate) fn replica_ids(nodes: &[Node], topic: &Topic, partition: i32) -> Vec<BrokerId> {
+    advertised_replicas(nodes, topic, partition).iter().map(|node| BrokerId(node.id)).collect()
+}
+
+fn describe_topic(nodes: &[Node], topic: &Topic) -> MetadataResponseTopic {
+    let partition = |(partition, _)| {
+        let replicas = replica_ids(nodes, topic, partition);
+        MetadataResponsePartition::default()
+            .with_partition_index(partition)
+            .with_leader_id(replicas.first().copied().unwrap_or(BrokerId(-1)))
+            .with_leader_epoch(0)
+            .with_replica_nodes(replicas.clone())
+            .with_isr_nodes(replicas)
+    };
+    MetadataResponseTopic::default()
+        .with_name(Some(TopicName(to_wire_string(&topic.name))))
+        .with_topic_id(topic.id)
+        .with_partitions((0..).zip(topic.logs.iter()).map(partition).collect())
+}

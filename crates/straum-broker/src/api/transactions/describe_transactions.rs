@@ -1,0 +1,66 @@
+//! `DescribeTransactions`: reports the state of transactional ids, and the partitions in their open
+//! transactions.
+
+use std::collections::BTreeMap;
+
+use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::describe_transactions_response::{TopicData, TransactionState};
+use kafka_protocol::messages::{
+    DescribeTransactionsRequest, DescribeTransactionsResponse, TopicName, TransactionalId,
+};
+
+use super::transactional::{producer_to_wire, transaction_state_name};
+use crate::api::call::{ApiCall, CloseConnection, RequestContext};
+use crate::api::slices::{Owning, Weighed};
+use crate::api::{distinct, saturating_i64, to_wire_string};
+use crate::broker::Broker;
+
+/// The memory of a described topic, in bytes, beyond what its short encoding suggests.
+const TOPIC_BYTES: usize = 160;
+
+pub(crate) async fn handle(
+    call: ApiCall,
+    request: DescribeTransactionsRequest,
+) -> Result<DescribeTransactionsResponse, CloseConnection> {
+    call.read_barrier().await?;
+    let states = call.read_each(distinct(request.transactional_ids), |broker, context, id| {
+        let state = describe_transaction(broker, context, id);
+        let bytes = state.memory_bytes(context.newest_version) + state.topics.len() * TOPIC_BYTES;
+        Owning(state, bytes)
+    });
+    let states = states.await?.into_iter().map(|Owning(state, _)| state).collect();
+    Ok(DescribeTransactionsResponse::default().with_transaction_states(states))
+}
+
+fn describe_transaction(
+    broker: &Broker,
+    context: &RequestContext,
+    id: &TransactionalId,
+) -> TransactionState {
+    let authorizer = context.authorizer(broker.image());
+    let described = TransactionState::default().with_transactional_id(id.clone());
+    if let Err(error) = authorizer.validate_transactional_id(id) {
+        return described.with_error_code(error.code());
+    }
+    let Some(transaction) = broker.engine().transaction(id) else {
+        return described.with_error_code(ResponseError::TransactionalIdNotFound.code());
+    };
+    let mut topics = BTreeMap::<_, Vec<_>>::new();
+    let logs = broker.engine().transaction_logs(id);
+    for (topic, partition) in logs.into_iter().filter_map(|log| authorizer.partition_of_log(log)) {
+        topics.entry(&*topic.name).or_default().push(partition);
+    }
+    let topics = topics.into_iter().map(|(topic, partitions)| {
+        TopicData::default()
+            .with_topic(TopicName(to_wire_string(topic)))
+            .with_partitions(partitions)
+    });
+    let (producer, epoch) = producer_to_wire(transaction.producer);
+    described
+        .with_transaction_state(to_wire_string(transaction_state_name(&transaction)))
+        .with_transaction_timeout_ms(transaction.timeout_ms.cast_signed())
+        .with_transaction_start_time_ms(transaction.started_at_ms.map_or(-1, saturating_i64))
+        .with_producer_id(producer)
+        .with_producer_epoch(epoch)
+        .with_topics(topics.collect())
+}

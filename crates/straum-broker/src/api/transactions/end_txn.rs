@@ -1,0 +1,63 @@
+//! `EndTxn`: commits or aborts a transaction. From version 5, it also bumps the producer epoch
+//! (KIP-890).
+
+use kafka_protocol::messages::{EndTxnRequest, EndTxnResponse};
+use straum_engine::{Outcome, TransactionalProducer, WriteBatch};
+
+use super::transactional::{
+    IDENTIFIED_BY_EPOCH, may_be_abandoned, producer_from_wire, producer_to_wire,
+    propose_transaction_write,
+};
+use crate::api::call::{ApiCall, CloseConnection};
+use crate::background::transactions;
+
+/// The first version that bumps the producer epoch.
+const FIRST_VERSION_WITH_EPOCH_BUMP: i16 = 5;
+
+pub(crate) async fn handle(
+    call: ApiCall,
+    request: EndTxnRequest,
+) -> Result<EndTxnResponse, CloseConnection> {
+    let image = call.fresh_image().await?;
+    let response = EndTxnResponse::default();
+    if let Err(error) =
+        call.context.authorizer(&image).validate_transactional_id(&request.transactional_id)
+    {
+        return Ok(response.with_error_code(error.code()));
+    }
+    drop(image); // The write may wait long.
+    let bumps_epoch = call.context.version >= FIRST_VERSION_WITH_EPOCH_BUMP;
+    let context = call.context.clone();
+    let ended = propose_transaction_write(&call, call.context.version >= 2, move |broker| {
+        let transactional_id = &request.transactional_id;
+        let transaction = if bumps_epoch {
+            IDENTIFIED_BY_EPOCH
+        } else if may_be_abandoned(&context, broker, transactional_id) {
+            transactions::NO_TRANSACTION
+        } else {
+            context
+                .producer_history
+                .transactions
+                .number_for_end_txn(broker.engine(), transactional_id)
+        };
+        let producer = producer_from_wire(request.producer_id, request.producer_epoch);
+        let issuer = TransactionalProducer { transactional_id, producer, transaction };
+        let mut batch = WriteBatch::default();
+        transactions::push_end_transaction(
+            &mut batch,
+            issuer,
+            request.committed,
+            bumps_epoch,
+            broker.now(),
+        );
+        batch
+    });
+    Ok(match ended.await? {
+        Ok(Outcome::ProducerAssigned(next)) if bumps_epoch => {
+            let (id, epoch) = producer_to_wire(next);
+            response.with_producer_id(id).with_producer_epoch(epoch)
+        }
+        Ok(_) => response,
+        Err(error) => response.with_error_code(error.code()),
+    })
+}

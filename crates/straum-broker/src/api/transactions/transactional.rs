@@ -1,0 +1,83 @@
+//! Shared logic of the transaction APIs.
+
+use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::ProducerId;
+use straum_engine::{Outcome, ProducerEpoch, TransactionState, WriteBatch};
+
+use crate::api::call::{ApiCall, CloseConnection, RequestContext};
+use crate::broker::{Broker, WriteError};
+
+/// Returns whether a request of protocol version 1 may belong to a transaction that its client has
+/// since ended on another connection. Such a request must be retried, which only a client that
+/// still waits for it does.
+pub(crate) fn may_be_abandoned(
+    context: &RequestContext,
+    broker: &Broker,
+    transactional_id: &str,
+) -> bool {
+    let is_late = broker.may_predate_transaction(&context.scope, transactional_id)
+        || broker.may_predate_pause(&context.scope);
+    context.scope.reject_as_late_if(is_late) || context.producer_history.disconnected.initialized()
+}
+
+/// Proposes a transaction's commands. Returns the outcome of the last one, or the error for the
+/// client. Older request versions do not support `PRODUCER_FENCED`.
+pub(crate) async fn propose_transaction_write(
+    call: &ApiCall,
+    supports_producer_fenced: bool,
+    build: impl FnOnce(&Broker) -> WriteBatch + Send + 'static,
+) -> Result<Result<Outcome, ResponseError>, CloseConnection> {
+    let sender = call.context.client.sender(&call.context.client_id);
+    let proposed = call.server.broker.propose_with(move |broker| {
+        let mut batch = build(broker);
+        batch.sender = sender;
+        (batch, ())
+    });
+    let ((), written) = proposed.await?;
+    let outcomes = written.map_err(|error| {
+        if error == WriteError::TransactionTooLarge {
+            return error.error_code();
+        }
+        if error != WriteError::StateFull {
+            tracing::warn!(%error, "transaction write failed"); // Admission has its own warning.
+        }
+        ResponseError::CoordinatorNotAvailable // Clients retry, and treat the outcome as unknown.
+    });
+    Ok(outcomes.and_then(|outcomes| match outcomes.last() {
+        // A topic was deleted after the request was admitted. The retry reports which one.
+        _ if outcomes.contains(&Outcome::UnknownPartition) => {
+            Err(ResponseError::ConcurrentTransactions)
+        }
+        None | Some(Outcome::Done) => Ok(Outcome::Done),
+        Some(Outcome::ProducerAssigned(producer)) => Ok(Outcome::ProducerAssigned(*producer)),
+        Some(Outcome::UnknownProducer) => Err(ResponseError::InvalidProducerIdMapping),
+        Some(Outcome::Fenced) if supports_producer_fenced => Err(ResponseError::ProducerFenced),
+        Some(Outcome::Fenced) => Err(ResponseError::InvalidProducerEpoch),
+        Some(Outcome::NotInTransaction) => Err(ResponseError::InvalidTxnState),
+        Some(Outcome::StaleTransaction(_)) => Err(ResponseError::ConcurrentTransactions),
+        Some(_) => Err(ResponseError::CoordinatorNotAvailable),
+    }))
+}
+
+/// Returns Kafka's name for the state of a transactional id.
+pub(crate) fn transaction_state_name(transaction: &TransactionState) -> &'static str {
+    match (transaction.started_at_ms, transaction.was_committed) {
+        (Some(_), _) => "Ongoing",
+        (None, None) => "Empty",
+        (None, Some(true)) => "CompleteCommit",
+        (None, Some(false)) => "CompleteAbort",
+    }
+}
+
+/// Converts a request's producer id and epoch. Negative values match no producer.
+pub(crate) fn producer_from_wire(id: ProducerId, epoch: i16) -> ProducerEpoch {
+    ProducerEpoch { id: id.0.cast_unsigned(), epoch: epoch.cast_unsigned() }
+}
+
+/// The transaction number to use when the producer epoch alone identifies the transaction.
+pub(crate) const IDENTIFIED_BY_EPOCH: u64 = 0;
+
+/// Converts a producer id and epoch for a response.
+pub(crate) fn producer_to_wire(producer: ProducerEpoch) -> (ProducerId, i16) {
+    (ProducerId(producer.id.cast_signed()), producer.epoch.cast_signed())
+}

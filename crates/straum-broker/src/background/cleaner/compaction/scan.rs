@@ -1,0 +1,140 @@
+//! The first scan of a compaction pass, which decides which records are retained.
+
+use std::io;
+use std::path::PathBuf;
+
+use roaring::RoaringTreemap;
+use straum_engine::{Offset, Payload};
+use straum_protocol::batch::{
+    BatchHeader, base_offset, is_control, is_gap_placeholder, read_header,
+};
+use straum_protocol::records::{RecordIter, decompress};
+
+use super::key_map::KeyMap;
+
+/// Returns the header and record count of a stored batch. A batch with an unreadable header counts
+/// as one record. A transaction marker counts as zero, so it is always deleted.
+pub fn header_and_count(payload: &Payload<'_>) -> (Option<BatchHeader>, u64) {
+    if is_gap_placeholder(payload.bytes) || is_control(payload.bytes) {
+        return (None, 0);
+    }
+    let header = read_header(payload.bytes);
+    (header, header.map_or(1, |header| header.count.into()))
+}
+
+/// The state of the first scan. Records are numbered from 0.
+#[derive(Debug)]
+pub struct KeyScanner {
+    keys: KeyMap,
+    retained: RoaringTreemap,
+    next_number: u64,
+    /// Tombstones below this offset are deleted.
+    tombstone_horizon: Offset,
+    first_tombstone: Option<Offset>,
+    keyed_end: Offset,
+    keyless: u64,
+    unreadable: u64,
+}
+
+/// The result of the first scan.
+#[derive(Debug)]
+pub struct KeyScanResult {
+    /// The retained records.
+    pub retained: RoaringTreemap,
+    /// The offset of the first tombstone that has not expired. It may be superseded.
+    pub first_tombstone: Option<Offset>,
+    /// The end of the last batch with a keyed or unreadable record, or 0 if there is none.
+    pub keyed_end: Offset,
+    /// The number of scanned records.
+    pub records: u64,
+    /// The number of records without a key. They are deleted.
+    pub keyless: u64,
+    /// The number of records in unreadable batches. They are retained.
+    pub unreadable: u64,
+}
+
+impl KeyScanner {
+    /// Starts a scan. Temporary files are created in `temp_dir`.
+    pub fn new(temp_dir: PathBuf, tombstone_horizon: Offset) -> Self {
+        Self {
+            keys: KeyMap::new(temp_dir),
+            retained: RoaringTreemap::default(),
+            next_number: 0,
+            tombstone_horizon,
+            first_tombstone: None,
+            keyed_end: 0,
+            keyless: 0,
+            unreadable: 0,
+        }
+    }
+
+    /// Returns the number of the next record.
+    pub fn next_record_number(&self) -> u64 {
+        self.next_number
+    }
+
+    /// Scans the next batch. Records of aborted transactions are deleted.
+    ///
+    /// # Errors
+    /// Fails if the temporary file cannot be written.
+    pub fn scan_batch(&mut self, payload: &Payload<'_>, is_aborted: bool) -> io::Result<()> {
+        let (header, count) = header_and_count(payload);
+        let mut number = self.next_number;
+        let end = self.next_number + count;
+        if is_aborted {
+            self.next_number = end;
+            return Ok(());
+        }
+        let keyless_before = self.keyless;
+        if let Some(header) = header
+            && let Ok(body) = decompress(&header, payload.bytes)
+        {
+            let base = base_offset(payload);
+            for record in RecordIter::new(header, &body).take(header.count as usize) {
+                match record.key {
+                    Some(key) => {
+                        let offset = base + u64::from(record.offset_delta);
+                        let is_expired = offset < self.tombstone_horizon;
+                        if !record.has_value && !is_expired {
+                            self.first_tombstone.get_or_insert(offset);
+                        }
+                        // An unreadable batch may hold an older value for any later tombstone.
+                        let is_expired_tombstone =
+                            !record.has_value && is_expired && self.unreadable == 0;
+                        self.keys.insert(key, number, is_expired_tombstone)?;
+                    }
+                    None => self.keyless += 1,
+                }
+                number += 1;
+            }
+        }
+        if number < end {
+            self.unreadable += count;
+            self.retained.insert_range(self.next_number..end);
+        }
+        if count > self.keyless - keyless_before {
+            self.keyed_end = payload.offset + u64::from(payload.count);
+        }
+        self.next_number = end;
+        Ok(())
+    }
+
+    /// Determines the retained records.
+    ///
+    /// # Errors
+    /// Fails if the temporary file cannot be read.
+    pub fn finish(self) -> io::Result<KeyScanResult> {
+        let Self {
+            keys,
+            mut retained,
+            next_number: records,
+            first_tombstone,
+            keyed_end,
+            keyless,
+            unreadable,
+            ..
+        } = self;
+        keys.for_each_retained(|number| _ = retained.insert(number))?;
+        Ok(KeyScanResult { retained, first_tombstone, keyed_end, records, keyless, unreadable })
+    }
+}

@@ -1,0 +1,516 @@
+//! The queue of the broker's thread. It shares that thread fairly among users, and a user's share
+//! among its connections. It also reports jobs that hold the thread for too long.
+
+use std::borrow::Borrow;
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, VecDeque};
+use std::fmt::{self, Display};
+use std::hash::Hash;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use crossbeam_channel::Receiver;
+use foldhash::HashMap;
+use rustix::time::{ClockId, clock_gettime};
+use straum_protocol::names::api_name;
+use tokio::time::Instant;
+
+use crate::audit::MissingPermissions;
+use crate::broker::Broker;
+use crate::limits::memory::Reservation;
+use crate::metadata::clients::Client;
+use crate::metadata::image::MetadataImage;
+use crate::metrics::Metrics;
+
+/// The time after which work that can be divided ends its job, and queues another.
+pub const TIME_SLICE: Duration = Duration::from_millis(1);
+
+/// A job that takes longer than this is logged.
+const MAX_JOB_TIME: Duration = Duration::from_millis(10);
+
+/// How long a request keeps the permissions with which it was authorized, once they may have ended.
+/// Its sender could otherwise keep them at will, by delaying it. No admin request has a longer timeout.
+const AUTHORIZATION_GRACE_PERIOD: Duration = Duration::from_secs(25);
+
+tokio::task_local! {
+    /// The request on whose behalf the current task queues jobs.
+    pub static CURRENT_REQUEST: Arc<RequestScope>;
+}
+
+/// A request in progress. Work that can outlive its connection holds this, so that the request's
+/// memory stays reserved.
+#[derive(Debug)]
+pub struct RequestScope {
+    /// The API key.
+    pub api_key: i16,
+    /// The sender.
+    pub client: Arc<Client>,
+    /// The user who is charged for its CPU time.
+    pub user_hash: u64,
+    /// The connection on which it arrived.
+    pub connection: ConnectionId,
+    /// The earliest time at which the request can have arrived, unless the process was paused.
+    pub waiting_since: Instant,
+    /// When the request had been read completely.
+    pub received_at: Instant,
+    /// How long its permissions last.
+    pub authorization: RequestAuthorization,
+    /// Whether the request was rejected because its client may have given up on it.
+    pub is_late: AtomicBool,
+    /// The memory for everything that the request reads, builds or writes.
+    pub memory: Reservation,
+    /// Whether the request or its response is large enough to delay the other connections of its
+    /// thread.
+    pub is_large: AtomicBool,
+    /// The permissions that the request was found to lack.
+    pub missing_permissions: MissingPermissions,
+}
+
+impl Borrow<Reservation> for RequestScope {
+    fn borrow(&self) -> &Reservation {
+        &self.memory
+    }
+}
+
+impl RequestScope {
+    /// Returns the request of the current task, if it has one.
+    pub fn current() -> Option<Arc<Self>> {
+        CURRENT_REQUEST.try_with(Arc::clone).ok()
+    }
+
+    /// Sets [`is_late`](Self::is_late) if `condition` holds, and returns `condition`.
+    pub fn reject_as_late_if(&self, condition: bool) -> bool {
+        self.is_late.fetch_or(condition, Ordering::Relaxed);
+        condition
+    }
+}
+
+/// Decides when a delayed request loses the permissions with which it arrived.
+#[derive(Debug)]
+pub struct RequestAuthorization {
+    /// The [`MetadataImage::permissions_version`] at arrival, unless the request needs no permissions.
+    pub permissions_version: Option<u64>,
+    /// When the SASL session that admitted the request expires, if ever.
+    pub session_expires_at: Option<Instant>,
+    /// The start of the grace period: see [`restart_grace_period`](Self::restart_grace_period).
+    pub authorized_at: Mutex<Instant>,
+}
+
+impl RequestAuthorization {
+    /// Returns whether the SASL session that admitted the request has expired.
+    pub fn has_session_expired(&self) -> bool {
+        self.session_expires_at.is_some_and(|expiry| Instant::now() >= expiry)
+    }
+
+    /// Excuses a wait that is part of the protocol, such as a long poll. What the request reads or
+    /// writes afterward must be authorized again.
+    pub fn restart_grace_period(&self) {
+        *self.lock_authorized_at() = Instant::now();
+    }
+
+    fn lock_authorized_at(&self) -> MutexGuard<'_, Instant> {
+        self.authorized_at.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns whether the request is too old for permissions that may have ended since it arrived.
+    pub(super) fn is_stale(&self, image: &MetadataImage) -> bool {
+        let has_changed =
+            self.permissions_version.is_some_and(|it| it != image.permissions_version());
+        (has_changed || self.has_session_expired())
+            && self.lock_authorized_at().elapsed() > AUTHORIZATION_GRACE_PERIOD
+    }
+}
+
+/// Identifies a connection within this process. The jobs of one connection run in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ConnectionId(u64);
+
+impl ConnectionId {
+    /// Returns an unused id.
+    pub fn generate() -> Self {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        Self(NEXT.fetch_add(1, Ordering::Relaxed))
+    }
+}
+
+/// Work for the broker's thread.
+pub(super) struct Job {
+    work: Box<dyn FnOnce(&mut Broker) + Send>,
+    request: Option<Arc<RequestScope>>,
+    /// The closure's type, which names the function that queued the job.
+    source: &'static str,
+}
+
+impl Job {
+    /// Creates a job of the current task's request.
+    pub(super) fn new<F: FnOnce(&mut Broker) + Send + 'static>(work: F) -> Self {
+        let source = std::any::type_name::<F>();
+        Self { work: Box::new(work), request: RequestScope::current(), source }
+    }
+
+    /// Runs the job. Returns its duration, and the delay that [`JobQueue::run_next`] reports.
+    fn run(self, broker: &mut Broker, timer: &mut JobTimer) -> (Duration, Duration) {
+        let delays_others = self.request.is_none() && !broker.completions.is_empty();
+        let cpu_before = delays_others.then(thread_cpu_time);
+        let started_at = timer.start();
+        (self.work)(broker);
+        let elapsed = started_at.elapsed();
+        let Some(request) = self.request else {
+            timer.stop(started_at, queuing_function(self.source));
+            let delay = cpu_before.map(|it| thread_cpu_time().saturating_sub(it));
+            return (elapsed, delay.unwrap_or_default());
+        };
+        if let Some(cpu_ms) = timer.record(elapsed) {
+            let principal = &*request.client.principal;
+            let host = &request.client.host[1..];
+            let request = api_name(request.api_key);
+            tracing::warn!(%request, principal, host, cpu_ms, "job held the broker's thread");
+        }
+        (elapsed, elapsed)
+    }
+}
+
+/// Start-time fair queuing (Goyal, Vin and Cheng, 1996): of several flows, each with a queue `Q`,
+/// the one that has had the least time goes first. Times are virtual, in nanoseconds.
+struct FairQueue<K, Q> {
+    /// The number of jobs and the queue of each flow. An empty flow stays until its next turn, so
+    /// that it cannot skip the wait by sending one job at a time.
+    flows: HashMap<K, (usize, Q)>,
+    /// The start time of each flow's next job, with a ticket that breaks ties.
+    turns: BinaryHeap<Reverse<(u64, u64, K)>>,
+    /// The number of flows that have jobs.
+    busy_flows: u64,
+    last_ticket: u64,
+    now: u64,
+}
+
+impl<K: Ord, Q> Default for FairQueue<K, Q> {
+    fn default() -> Self {
+        let (flows, turns) = Default::default();
+        Self { flows, turns, busy_flows: 0, last_ticket: 0, now: 0 }
+    }
+}
+
+impl<K: Copy + Ord + Hash, Q: Default> FairQueue<K, Q> {
+    /// Returns a flow's queue, to which the caller must add one job.
+    fn enqueue(&mut self, flow: K) -> &mut Q {
+        let (jobs, queue) = self.flows.entry(flow).or_insert_with(|| {
+            self.last_ticket += 1;
+            self.turns.push(Reverse((self.now, self.last_ticket, flow)));
+            Default::default()
+        });
+        self.busy_flows += u64::from(*jobs == 0);
+        *jobs += 1;
+        queue
+    }
+
+    /// Passes the queue whose turn it is to `run`, which must run one of its jobs and return that
+    /// job's duration. Returns the same, or `None` if there is no job.
+    fn serve<T>(
+        &mut self,
+        run: impl FnOnce(&mut Q) -> Option<(Duration, T)>,
+    ) -> Option<(Duration, T)> {
+        let (starts_at, flow, (jobs, queue)) = loop {
+            let Reverse((starts_at, _, flow)) = self.turns.pop()?;
+            match self.flows.get_mut(&flow)? {
+                (0, _) => _ = self.flows.remove(&flow),
+                found => break (starts_at, flow, found),
+            }
+        };
+        let (elapsed, result) = run(queue)?;
+        let elapsed_ns = u64::try_from(elapsed.as_nanos()).unwrap_or(0);
+        // Time must pass even if every job comes from a new flow, which starts at `now`.
+        self.now = starts_at.max(self.now + elapsed_ns / (self.busy_flows + 1));
+        *jobs -= 1;
+        self.busy_flows -= u64::from(*jobs == 0);
+        self.last_ticket += 1;
+        self.turns.push(Reverse((starts_at + elapsed_ns, self.last_ticket, flow)));
+        if self.busy_flows == 0 {
+            // Time that nobody else wanted is not held against anyone.
+            self.flows.clear();
+            self.turns.clear();
+        }
+        Some((elapsed, result))
+    }
+}
+
+/// The party that a job's time is charged to.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum Owner {
+    /// The user with this [hash](RequestScope::user_hash).
+    User(u64),
+    /// A background job, with a number of its own, so that it never pays for an earlier one.
+    Background(u64),
+}
+
+/// The jobs that wait for the broker's thread.
+pub(super) struct JobQueue {
+    /// The jobs that are not queued yet. An idle event loop waits for this channel.
+    pub(super) arrivals: Receiver<Job>,
+    ranked: FairQueue<Owner, FairQueue<Option<ConnectionId>, VecDeque<Job>>>,
+    /// The only job, which needs no rank.
+    sole: Option<Job>,
+    queued: usize,
+    pub(super) timer: JobTimer,
+}
+
+impl JobQueue {
+    pub(super) fn new(arrivals: Receiver<Job>, metrics: Metrics) -> Self {
+        let timer = JobTimer { metrics, sample: None };
+        Self { arrivals, ranked: FairQueue::default(), sole: None, queued: 0, timer }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.queued + self.arrivals.len()
+    }
+
+    /// Queues the arrivals, and returns whether there is a job to run.
+    pub(super) fn poll(&mut self) -> bool {
+        while let Ok(job) = self.arrivals.try_recv() {
+            self.push(job);
+        }
+        self.queued > 0
+    }
+
+    pub(super) fn push(&mut self, job: Job) {
+        self.queued += 1;
+        if self.queued == 1 {
+            self.sole = Some(job);
+            return;
+        }
+        for job in [self.sole.take(), Some(job)].into_iter().flatten() {
+            let (owner, connection) = match &job.request {
+                Some(it) => (Owner::User(it.user_hash), Some(it.connection)),
+                None => (Owner::Background(self.ranked.last_ticket), None),
+            };
+            self.ranked.enqueue(owner).enqueue(connection).push_back(job);
+        }
+    }
+
+    /// Runs the job whose turn it is, if there is any. Returns its duration if it belongs to a
+    /// request. Otherwise returns the CPU time by which it has delayed earlier completions.
+    pub(super) fn run_next(&mut self, broker: &mut Broker) -> Duration {
+        let mut run = |job: Job| {
+            self.queued -= 1;
+            job.run(broker, &mut self.timer)
+        };
+        let times = match self.sole.take() {
+            Some(job) => Some(run(job)),
+            None => self.ranked.serve(|user| user.serve(|jobs| jobs.pop_front().map(run))),
+        };
+        times.map_or(Duration::ZERO, |(_, delay)| delay)
+    }
+}
+
+/// Returns the innermost function in the type name of a closure that wraps other closures.
+fn queuing_function(source: &'static str) -> impl Display {
+    fmt::from_fn(move |f| {
+        let before_closure = source.split("::{{closure}}").next().unwrap_or(source);
+        f.write_str(before_closure.rsplit([' ', '<']).next().unwrap_or(source))
+    })
+}
+
+/// Measures the work on the broker's thread in CPU time, so that a job is not blamed for the time
+/// that other processes take.
+pub(super) struct JobTimer {
+    metrics: Metrics,
+    /// The thread's CPU time at a recent instant. Reading it for every job would be too slow.
+    sample: Option<(Instant, Duration)>,
+}
+
+impl JobTimer {
+    pub(super) fn start(&mut self) -> Instant {
+        let now = Instant::now();
+        if self.sample.is_none_or(|(sampled_at, _)| now >= sampled_at + TIME_SLICE) {
+            self.sample = Some((now, thread_cpu_time()));
+        }
+        now
+    }
+
+    /// Ends the measurement of work that belongs to no request.
+    pub(super) fn stop(&self, started_at: Instant, task: impl Display) {
+        if let Some(cpu_ms) = self.record(started_at.elapsed()) {
+            tracing::warn!(%task, cpu_ms, "job held the broker's thread");
+        }
+    }
+
+    /// Records a job's duration. Returns its CPU time in milliseconds if that exceeds the limit.
+    fn record(&self, elapsed: Duration) -> Option<u128> {
+        let (_, sampled) = self.sample.filter(|_| elapsed > TIME_SLICE)?;
+        let cpu_time = elapsed.min(thread_cpu_time().saturating_sub(sampled));
+        self.metrics.record_job(cpu_time);
+        (cpu_time > MAX_JOB_TIME).then_some(cpu_time.as_millis())
+    }
+}
+
+fn thread_cpu_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use futures_util::FutureExt;
+    use straum_engine::Now;
+
+    use super::*;
+    use crate::broker::handle::{BrokerError, BrokerHandle};
+    use crate::limits::memory::MemoryBudget;
+    use crate::metadata::nodes::Node;
+    use crate::metadata::security_protocol::SecurityProtocol;
+
+    fn connection(user: &'static str) -> Arc<RequestScope> {
+        let client = Arc::new(Client {
+            principal: user.into(),
+            host: "/::1".into(),
+            is_confidential: true,
+            listener: 0,
+            protocol: SecurityProtocol::default(),
+            broker: Node::standalone(String::new(), 0),
+        });
+        let memory = MemoryBudget::new(1, crate::limits::memory::PinnedMemory::default())
+            .open_account(String::new(), 1)
+            .empty_reservation();
+        Arc::new(RequestScope {
+            missing_permissions: MissingPermissions::default(),
+            api_key: 0,
+            user_hash: client.user_hash(),
+            client,
+            connection: ConnectionId::generate(),
+            waiting_since: Instant::now(),
+            received_at: Instant::now(),
+            authorization: RequestAuthorization {
+                permissions_version: None,
+                session_expires_at: None,
+                authorized_at: Instant::now().into(),
+            },
+            memory,
+            is_large: false.into(),
+            is_late: false.into(),
+        })
+    }
+
+    #[test]
+    fn request_outlives_a_result_that_nobody_awaits() {
+        struct Probe(std::sync::Weak<RequestScope>, mpsc::Sender<bool>);
+        impl Drop for Probe {
+            fn drop(&mut self) {
+                self.1.send(self.0.strong_count() > 0).unwrap();
+            }
+        }
+        let (handle, _exit) =
+            BrokerHandle::start(Fixture::new().broker, Metrics::default()).unwrap();
+        let request = connection("a");
+        let (sender, has_request) = mpsc::channel();
+        let probe = Probe(Arc::downgrade(&request), sender);
+        let (release, released) = mpsc::channel::<()>();
+        drop(
+            CURRENT_REQUEST.sync_scope(request, || {
+                handle.run_in_coordinator(move |_| (released.recv(), probe))
+            }),
+        );
+        drop(release);
+        assert_eq!(has_request.recv(), Ok(true));
+    }
+
+    #[tokio::test]
+    async fn old_request_runs_no_job_once_its_permissions_may_have_ended() {
+        let broker = Fixture::new().broker;
+        let current = broker.image().permissions_version();
+        let (handle, _exit) = BrokerHandle::start(broker, Metrics::default()).unwrap();
+        let run = async |age, permissions_version, session_expires_at| {
+            let authorization = RequestAuthorization {
+                permissions_version: Some(permissions_version),
+                session_expires_at,
+                authorized_at: Mutex::new(Instant::now() - age),
+            };
+            let request =
+                RequestScope { authorization, ..Arc::into_inner(connection("a")).unwrap() };
+            CURRENT_REQUEST.sync_scope(Arc::new(request), || handle.read_local(|_| ())).await
+        };
+        let old = 2 * AUTHORIZATION_GRACE_PERIOD;
+        let now = Instant::now();
+
+        assert_eq!(run(old, current, Some(now + Duration::from_hours(1))).await, Ok(()));
+        assert_eq!(run(Duration::ZERO, current + 1, Some(now)).await, Ok(()));
+        assert_eq!(run(old, current + 1, None).await, Err(BrokerError::StaleAuthorization));
+        assert_eq!(run(old, current, Some(now)).await, Err(BrokerError::StaleAuthorization));
+    }
+
+    /// A queue of jobs that record their names.
+    struct Fixture {
+        queue: JobQueue,
+        broker: Broker,
+        names: (mpsc::Sender<char>, mpsc::Receiver<char>),
+    }
+
+    impl Fixture {
+        fn new() -> Self {
+            let queue = JobQueue::new(crossbeam_channel::never(), Metrics::default());
+            Self { queue, broker: Broker::in_memory(Now::default()), names: mpsc::channel() }
+        }
+
+        fn push(&mut self, request: &Arc<RequestScope>, names: &str, cost_ms: u64) {
+            for name in names.chars() {
+                let ran = self.names.0.clone();
+                let work = move |_: &mut Broker| {
+                    tokio::time::advance(Duration::from_millis(cost_ms)).now_or_never();
+                    ran.send(name).unwrap();
+                };
+                self.queue.push(CURRENT_REQUEST.sync_scope(Arc::clone(request), || Job::new(work)));
+            }
+        }
+
+        fn run(&mut self, jobs: usize) -> String {
+            for _ in 0..jobs {
+                self.queue.run_next(&mut self.broker);
+            }
+            self.names.1.try_iter().collect()
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn connection_with_cheap_jobs_overtakes_one_with_expensive_jobs() {
+        for second_user in ["alice", "bob"] {
+            let mut jobs = Fixture::new();
+            jobs.push(&connection("alice"), "ABC", 5);
+            jobs.push(&connection(second_user), "wxyz", 2);
+            assert_eq!(jobs.run(7), "AwxyBzC");
+            assert!(jobs.queue.ranked.flows.is_empty());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn more_connections_do_not_give_a_user_more_time() {
+        let mut jobs = Fixture::new();
+        for _ in 0..100 {
+            jobs.push(&connection("alice"), "A", 5);
+        }
+        jobs.push(&connection("bob"), "wxyz", 2);
+        assert_eq!(jobs.run(7), "AwxyAzA");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn user_that_reconnects_still_pays_for_its_last_job() {
+        let mut jobs = Fixture::new();
+        jobs.push(&connection("alice"), "A", 7);
+        jobs.push(&connection("bob"), "vwxyz", 2);
+        assert_eq!(jobs.run(2), "Av");
+        jobs.push(&connection("alice"), "B", 7);
+        assert_eq!(jobs.run(5), "wxyBz");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stream_of_new_connections_does_not_starve_an_old_one() {
+        let mut jobs = Fixture::new();
+        let mut order = String::new();
+        jobs.push(&connection("alice"), "AB", 1);
+        for _ in 0..20 {
+            jobs.push(&connection("alice"), ".", 1);
+            order += &jobs.run(1);
+        }
+        assert_eq!(order.replace('.', ""), "AB");
+    }
+}

@@ -1,0 +1,845 @@
+//! The driver of a [`Replica`]: it performs the replica's I/O against the storage and other
+//! brokers. Nothing here blocks, except [`ClusterJournal::open`].
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use crossbeam_channel::{Receiver, Sender, unbounded};
+use straum_engine::replica::{
+    AppliedChanges, ChainFault, Effect, GetResponse, JournalProfile, MAX_SEGMENT_LIST_BYTES,
+    ObjectLocation, ObjectStorageSettings, PacingSettings, PutResponse, Replica, ReplicaFailure,
+    ReplicaSettings, RewrittenSegments, SegmentListSize, Snapshot,
+};
+use straum_engine::{
+    Engine, JournalId, Now, OpenError, Outcome, Position, ReadError, Rejection, RequestToken,
+    WriteBatch,
+};
+use straum_storage::cluster_storage::ClusterStorage;
+use straum_storage::journal_store::EntryLookup;
+use straum_storage::ring::{RING_ENTRIES, SMALL_ENTRY_BYTES};
+use tokio::runtime::Handle;
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep, timeout};
+use uuid::Uuid;
+
+use crate::cluster::handshake;
+use crate::cluster::history::{self, CheckError, JournalError, Lookahead};
+use crate::cluster::peer_connections::{ControlMessage, PeerConnections};
+use crate::limits::memory::{PinGuard, PinnedMemory};
+use crate::metadata::nodes::PeerAddress;
+
+const NANOS_PER_MS: u64 = 1_000_000;
+
+/// The interval between trims of a journal in a database.
+const TRIM_INTERVAL_NS: u64 = 5_000 * NANOS_PER_MS;
+
+/// The total size of the entries that may wait for the broker's thread, in bytes. The replica sizes
+/// its reads by the entries that it has seen, and those that follow may be far larger.
+const MAX_QUEUED_ENTRY_BYTES: usize = 16 << 20;
+
+/// How long a broker tries to record a halt, and how long it at least leaves for telling its peers.
+const HALT_TIMEOUT: Duration = Duration::from_secs(5);
+const HALT_LINGER: Duration = Duration::from_millis(300);
+
+/// The limits that depend on the kind of storage.
+struct StorageLimits {
+    /// See [`ObjectStorageSettings::retained_entries`]. This and `segment_bytes` determine where
+    /// the state is frozen, so they are part of the stored format.
+    retained_entries: u64,
+    /// The approximate size of the commands at which they are sorted into a segment.
+    segment_bytes: u64,
+    /// The minimum age of an unreferenced object before it is deleted. Any upload is referenced
+    /// well within this time.
+    min_garbage_age: Duration,
+    /// The interval between garbage collections. Rewrites pause for a tenth of it.
+    gc_interval_ns: u64,
+}
+
+impl StorageLimits {
+    fn new(profile: JournalProfile) -> Self {
+        // Space in a database is expensive, and requests to it are free.
+        let (age_minutes, interval_minutes) =
+            if profile == JournalProfile::Database { (2, 1) } else { (60, 10) };
+        let (retained_entries, segment_bytes) =
+            if profile.has_database() { (1 << 20, 8 << 20) } else { (RING_ENTRIES, 16 << 20) };
+        Self {
+            retained_entries,
+            segment_bytes,
+            min_garbage_age: Duration::from_mins(age_minutes),
+            gc_interval_ns: interval_minutes * 60_000 * NANOS_PER_MS,
+        }
+    }
+
+    fn rewrite_pause_ns(&self) -> u64 {
+        self.gc_interval_ns / 10
+    }
+}
+
+/// A broker is stale this long after it last confirmed the end of the journal. This bounds how long
+/// a revoked permission or a deleted user stays effective.
+const STALE_AFTER_NS: u64 = 10_000 * NANOS_PER_MS;
+
+/// How long a broker relies on entries pushed by its peers before it confirms the end itself.
+const CONFIRM_INTERVAL_NS: u64 = 3_000 * NANOS_PER_MS;
+
+/// If the end of the journal has not been checked for this long, a put waits for a check.
+const HISTORY_CHECK_INTERVAL_NS: u64 = 1_000 * NANOS_PER_MS;
+
+/// The maximum number of history checks in flight, and so of puts to a bucket.
+const MAX_HISTORY_CHECKS: usize = 6;
+
+/// A proposal times out at this age, and the journal is unavailable if none completes in this time.
+/// Clients give up after 30 s by default (`request.timeout.ms`).
+const WRITE_TIMEOUT_NS: u64 = 25_000 * NANOS_PER_MS;
+
+/// The token of the barriers that [`ClusterJournal::poll_for_new_entries`] sets.
+const REFRESH_TOKEN: RequestToken = 0;
+
+/// The completion of a storage request, or news of an inter-broker connection.
+#[derive(Debug)]
+pub enum StorageEvent {
+    /// A put has completed.
+    Put(ObjectLocation, PutResponse),
+    /// A lookup of the entry at a position has completed. The `u64` is the request's start time.
+    Get(Position, u64, EntryLookup, PinGuard),
+    /// A rewrite of segments has ended. `None` if there was nothing to do, or it failed.
+    Rewritten(Option<RewrittenSegments>),
+    /// These objects are old enough to be deleted if they are unreferenced.
+    OldObjects(Vec<ObjectLocation>),
+    /// A check that the storage still has the applied history has ended.
+    HistoryChecked(Result<(), CheckError>),
+    /// A trim of the journal has ended. It found that these segments exist.
+    Trimmed(Vec<ObjectLocation>),
+    /// The broker with this instance id used to accept connections, and has refused one.
+    PeerRefused(i32),
+}
+
+/// The progress since the last [`ClusterJournal::poll`].
+#[derive(Debug)]
+pub struct JournalProgress {
+    /// The changes made by the applied entries.
+    pub applied: AppliedChanges,
+    /// This broker's applied proposals, with the outcome of each command.
+    pub completed: Vec<(RequestToken, Vec<Outcome>)>,
+    /// The completed read barriers.
+    pub barriers: Vec<RequestToken>,
+    /// The instance ids of the peers that have refused a connection.
+    pub refusing_peers: Vec<i32>,
+}
+
+/// One broker's replica of the cluster journal. Times are in nanoseconds since it was opened.
+pub struct ClusterJournal {
+    replica: Replica,
+    store: ClusterStorage,
+    limits: StorageLimits,
+    runtime: Handle,
+    event_sender: Sender<StorageEvent>,
+    event_receiver: Receiver<StorageEvent>,
+    opened_at: Instant,
+    timeout_at_ns: Option<u64>,
+    last_token: RequestToken,
+    /// The start times of the proposals in flight that have not timed out.
+    proposals: BTreeMap<RequestToken, u64>,
+    /// The number of proposals in flight, and since when they have waited without any completing.
+    in_flight: (usize, u64),
+    peers: PeerConnections,
+    refusing_peers: Vec<i32>,
+    /// Garbage collection candidates, and the barrier after which their references are known.
+    gc_candidates: Option<(RequestToken, Vec<ObjectLocation>)>,
+    /// The latest upload of a segment. The replica needs only one at a time.
+    segment_upload: Option<AbortHandle>,
+    /// The latest put of an entry to a bucket.
+    entry_upload: Option<(Position, AbortHandle)>,
+    /// The entries that are being read, each with the latest repetition of that read, if any.
+    entry_reads: BTreeMap<Position, Option<AbortHandle>>,
+    /// The entries in the channel of events.
+    queued_entries: PinnedMemory,
+    is_rewriting: bool,
+    rewrite_at_ns: u64,
+    gc_at_ns: u64,
+    /// The time of the next trim; `u64::MAX` while one runs.
+    trim_at_ns: u64,
+    /// When the applied history was last found in the storage. `None` until the checks at startup
+    /// have passed.
+    history_checked_at_ns: Option<u64>,
+    /// The number of such checks in flight.
+    history_checks: usize,
+    /// The segments that existed at startup, until the segment list has been compared with them.
+    initial_segments: Option<HashSet<ObjectLocation>>,
+    /// The segments that have been found in the storage, and are probably still listed.
+    stored_segments: HashSet<ObjectLocation>,
+    /// Whether missing entries at startup would mean that a newer snapshot is lost, rather than
+    /// that they were trimmed just now.
+    may_lack_snapshot: bool,
+    failure: Option<JournalError>,
+}
+
+impl ClusterJournal {
+    /// Opens the journal. It blocks until the newest snapshot is read; the entries after it are
+    /// applied as the journal is polled.
+    ///
+    /// # Errors
+    /// Fails if the snapshot cannot be loaded. A storage failure is [`OpenError::Io`].
+    pub fn open(store: ClusterStorage, linger_ms: u64, runtime: Handle) -> Result<Self, OpenError> {
+        let listed = async { Ok((store.journal.snapshot().await?, store.list_segments().await?)) };
+        let (recorded, segments) =
+            runtime.block_on(listed).map_err(|reason: object_store::Error| OpenError::Io {
+                file: "the list of segments".into(),
+                error: reason.into(),
+            })?;
+        let limits = StorageLimits::new(store.profile);
+        let objects = ObjectStorageSettings {
+            object_store: Arc::clone(&store.objects) as _,
+            profile: store.profile,
+            linger_ns: linger_ms * NANOS_PER_MS,
+            retained_entries: limits.retained_entries,
+            segment_bytes: limits.segment_bytes,
+            segment_list_bytes: MAX_SEGMENT_LIST_BYTES,
+        };
+        let initial_segments: HashSet<_> = segments.iter().map(|(location, _)| *location).collect();
+        let may_lack_snapshot = !store.profile.has_database()
+            || recorded.is_some_and(|recorded| !initial_segments.contains(&recorded));
+        let snapshot = Snapshot::load_newest(&objects, segments)?;
+        let random = || Uuid::new_v4().as_u64_pair().0;
+        let settings = ReplicaSettings {
+            instance: random(),
+            identity: JournalId::new(Uuid::new_v4().into_bytes()),
+            peer_count: 0,
+            seed: random(),
+            pacing: PacingSettings { min_wait_ns: 0, max_wait_ns: 0, idle_timeout_ns: 0 },
+            objects: Some(objects),
+        };
+        let replica = match snapshot {
+            Some(snapshot) => Replica::from_snapshot(&settings, snapshot, 0),
+            None => Replica::new(&settings, 0),
+        };
+        let (event_sender, event_receiver) = unbounded();
+        Ok(Self {
+            may_lack_snapshot,
+            replica,
+            store,
+            runtime,
+            event_sender,
+            event_receiver,
+            opened_at: Instant::now(),
+            timeout_at_ns: None,
+            last_token: REFRESH_TOKEN,
+            proposals: BTreeMap::new(),
+            in_flight: (0, 0),
+            peers: PeerConnections::default(),
+            refusing_peers: Vec::new(),
+            gc_candidates: None,
+            segment_upload: None,
+            entry_upload: None,
+            entry_reads: BTreeMap::new(),
+            queued_entries: PinnedMemory::default(),
+            is_rewriting: false,
+            rewrite_at_ns: limits.rewrite_pause_ns(),
+            gc_at_ns: limits.gc_interval_ns,
+            trim_at_ns: TRIM_INTERVAL_NS,
+            limits,
+            history_checked_at_ns: None,
+            history_checks: 0,
+            stored_segments: initial_segments.clone(),
+            initial_segments: Some(initial_segments),
+            failure: None,
+        })
+    }
+
+    /// Returns the state built from the applied entries.
+    pub fn engine(&self) -> &Engine {
+        self.replica.engine()
+    }
+
+    /// Returns whether all entries that existed at startup have been applied, and none is missing.
+    pub fn is_ready(&self) -> bool {
+        self.history_checked_at_ns.is_some()
+    }
+
+    /// Returns when this broker becomes stale, unless it confirms the end of the journal again.
+    pub fn fresh_until(&self) -> Instant {
+        self.opened_at + Duration::from_nanos(self.replica.caught_up_at_ns() + STALE_AFTER_NS)
+    }
+
+    /// Returns whether [`fresh_until`](Self::fresh_until) has passed.
+    pub fn is_stale(&self) -> bool {
+        Instant::now() >= self.fresh_until()
+    }
+
+    /// Returns whether writes are stalled: the broker is stale, or no proposal has completed for 25
+    /// seconds.
+    pub fn is_unavailable(&self) -> bool {
+        let (count, since_ns) = self.in_flight;
+        self.is_stale() || count > 0 && self.now_ns() >= since_ns + WRITE_TIMEOUT_NS
+    }
+
+    /// Returns the next proposal that has become 25 seconds old. It may still complete.
+    pub fn take_timed_out_proposal(&mut self) -> Option<RequestToken> {
+        let now_ns = self.now_ns();
+        let oldest = self.proposals.first_entry()?;
+        (now_ns >= oldest.get() + WRITE_TIMEOUT_NS).then(|| oldest.remove_entry().0)
+    }
+
+    /// Restarts the timeouts of the proposals in flight. After an outage they are about to
+    /// complete, so their age is no reason to reject new ones.
+    pub fn reset_write_timeouts(&mut self) {
+        let now_ns = self.now_ns();
+        self.in_flight.1 = now_ns;
+        self.proposals.values_mut().for_each(|at_ns| *at_ns = now_ns);
+    }
+
+    /// Returns why records are rejected, or `None` if they are accepted.
+    pub fn write_failure(&self) -> Option<&'static str> {
+        let has_database = self.store.profile.has_database();
+        Some(match (self.is_stale(), self.is_unavailable()) {
+            (true, _) if has_database => "PostgreSQL is unreachable, or confirms no commits",
+            (true, _) => "object storage is unreachable",
+            (_, true) if has_database => "a write to PostgreSQL has not succeeded for 25 seconds",
+            (_, true) => "a write to object storage has not succeeded for 25 seconds",
+            _ if self.segment_list_size().is_full() => {
+                "the segment list is full; delete topics or reduce their retention"
+            }
+            _ if self.replica.rejects_appends() => {
+                "too many writes are waiting for a segment upload"
+            }
+            _ => return None,
+        })
+    }
+
+    /// Returns the size of the segment list, which limits how much a cluster retains.
+    pub fn segment_list_size(&self) -> SegmentListSize {
+        self.replica.segment_list_size()
+    }
+
+    /// Sets the time of future entries. Brokers should agree on it, since retention depends on it.
+    pub fn set_time(&mut self, now: Now) {
+        self.replica.set_time(self.now_ns(), now.time_ms);
+    }
+
+    #[expect(clippy::cast_possible_truncation, reason = "64 bits hold 584 years")]
+    fn now_ns(&self) -> u64 {
+        self.opened_at.elapsed().as_nanos() as u64
+    }
+
+    fn next_token(&mut self) -> RequestToken {
+        self.last_token += 1;
+        self.last_token
+    }
+
+    /// Proposes a non-empty write batch. Proposals complete in the order that
+    /// [`Replica::propose`] describes.
+    ///
+    /// # Errors
+    /// Fails if the write batch is invalid or the journal is unavailable. It will never be applied.
+    pub fn propose(&mut self, batch: &WriteBatch) -> Result<RequestToken, Rejection> {
+        if self.is_unavailable() {
+            return Err(Rejection::NoCapacity("storage is unavailable".into()));
+        }
+        let now_ns = self.now_ns();
+        let token = self.next_token();
+        self.replica.propose(now_ns, token, batch)?;
+        self.proposals.insert(token, now_ns);
+        let (count, since_ns) = self.in_flight;
+        self.in_flight = (count + 1, if count == 0 { now_ns } else { since_ns });
+        Ok(token)
+    }
+
+    /// Sets a barrier that completes when every entry that exists now is applied. Concurrent
+    /// barriers share their storage requests.
+    pub fn read_barrier(&mut self) -> RequestToken {
+        let token = self.next_token();
+        self.replica.read_barrier(self.now_ns(), token);
+        token
+    }
+
+    /// Cancels a barrier that no longer has a waiter.
+    pub fn cancel_barrier(&mut self, token: RequestToken) {
+        self.replica.cancel(token);
+    }
+
+    /// Polls for new entries, unless the replica is known to be up to date.
+    pub fn poll_for_new_entries(&mut self) {
+        let now_ns = self.now_ns();
+        self.replica.handle_local_read(now_ns);
+        if now_ns >= self.replica.caught_up_at_ns() + CONFIRM_INTERVAL_NS {
+            self.replica.read_barrier(now_ns, REFRESH_TOKEN);
+        }
+        self.check_history_if_due();
+    }
+
+    /// Starts a background check that the storage still has the applied history, unless one is in
+    /// flight or has passed recently. After the start, a database checks that in every statement.
+    fn check_history_if_due(&mut self) {
+        let is_due = self.history_checked_at_ns.is_none_or(|at_ns| {
+            !self.store.profile.has_database() && self.now_ns() >= at_ns + CONFIRM_INTERVAL_NS
+        });
+        if !is_due || self.history_checks > 0 || !self.replica.is_ready() {
+            return;
+        }
+        self.history_checks += 1;
+        let store = self.store.clone();
+        let events = self.event_sender.clone();
+        let end = self.replica.journal_end();
+        let required = (!self.is_ready()).then(|| self.replica.newest_data_objects().collect());
+        let unseen: Vec<_> = match self.initial_segments.take() {
+            Some(seen) => {
+                self.replica.listed_segments().filter(|listed| !seen.contains(listed)).collect()
+            }
+            None => Vec::new(),
+        };
+        self.runtime.spawn(async move {
+            history::report_missing_segments(&store, unseen).await;
+            let result = match required {
+                Some(required) => history::check_start(&store, end, required).await,
+                None => history::check_end(&store, end, Lookahead::NextEntry).await,
+            };
+            events.send(StorageEvent::HistoryChecked(result)).ok();
+        });
+    }
+
+    /// Returns the channel that becomes ready when [`handle_events`](Self::handle_events) has work.
+    pub fn event_receiver(&self) -> Receiver<StorageEvent> {
+        self.event_receiver.clone()
+    }
+
+    /// Returns the time until [`handle_events`](Self::handle_events) must run even without an
+    /// event.
+    pub fn next_timeout(&self) -> Option<Duration> {
+        Some(Duration::from_nanos(self.timeout_at_ns?.saturating_sub(self.now_ns())))
+    }
+
+    /// Feeds the completed requests and an expired timer to the replica.
+    pub fn handle_events(&mut self) {
+        while let Ok(event) = self.event_receiver.try_recv() {
+            self.handle_event(event);
+        }
+        let now_ns = self.now_ns();
+        if self.timeout_at_ns.is_some_and(|at_ns| at_ns <= now_ns) {
+            self.replica.handle_timeout(now_ns);
+        }
+    }
+
+    fn handle_event(&mut self, event: StorageEvent) {
+        let now_ns = self.now_ns();
+        match event {
+            StorageEvent::Put(location, response) => {
+                self.replica.handle_put(now_ns, location, response);
+            }
+            StorageEvent::Get(position, requested_at_ns, entry, _guard) => {
+                if let Some(repetition) = self.entry_reads.remove(&position).flatten() {
+                    repetition.abort();
+                }
+                let response = match &entry {
+                    EntryLookup::Found(bytes) => GetResponse::Found(bytes),
+                    EntryLookup::Absent => GetResponse::NotFound,
+                    EntryLookup::Overwritten => GetResponse::Overwritten,
+                    EntryLookup::Corrupt => GetResponse::Corrupt,
+                    EntryLookup::Diverged(reason) => {
+                        return self.failure = Some(JournalError::Diverged(reason.clone()));
+                    }
+                    EntryLookup::Unknown => GetResponse::Unknown,
+                };
+                self.replica.handle_get(
+                    now_ns,
+                    ObjectLocation::Entry(position),
+                    requested_at_ns,
+                    response,
+                );
+            }
+            StorageEvent::Rewritten(rewritten) => {
+                self.is_rewriting = false;
+                self.rewrite_at_ns =
+                    now_ns + if rewritten.is_some() { 0 } else { self.limits.rewrite_pause_ns() };
+                if let Some(segments) = rewritten {
+                    self.replica.finish_rewrite(now_ns, segments);
+                }
+            }
+            StorageEvent::HistoryChecked(result) => {
+                self.history_checks -= 1;
+                match result {
+                    Ok(()) => self.history_checked_at_ns = Some(now_ns),
+                    Err(CheckError::Inconclusive) => {}
+                    Err(CheckError::Failed(error)) => self.failure = Some(error),
+                }
+            }
+            StorageEvent::Trimmed(segments) => {
+                self.stored_segments.extend(segments);
+                self.trim_at_ns = now_ns + TRIM_INTERVAL_NS;
+            }
+            StorageEvent::PeerRefused(id) => self.refusing_peers.push(id),
+            // A broker that was paused may not know all references yet.
+            StorageEvent::OldObjects(locations) => {
+                self.gc_candidates = Some((self.read_barrier(), locations));
+            }
+        }
+    }
+
+    /// Starts the I/O that the replica requests, and returns the progress since the last call.
+    ///
+    /// # Errors
+    /// Fails if the replica has failed or the storage has lost history. The broker must then stop.
+    pub fn poll(&mut self) -> Result<JournalProgress, JournalError> {
+        let ready = self.replica.poll();
+        let now_ns = self.now_ns();
+        if let Some(failure) = self.failure.clone().or(ready.failure.map(JournalError::Replica)) {
+            return Err(self.diagnose(failure));
+        }
+        if self.initial_segments.is_some() {
+            self.check_history_if_due();
+        }
+        self.timeout_at_ns = ready.timeout_at_ns;
+        ready.effects.into_iter().for_each(|effect| self.start_effect(effect, now_ns));
+        if let Some((_, candidates)) =
+            self.gc_candidates.take_if(|(token, _)| ready.read_barriers.contains(token))
+        {
+            let store = self.store.clone();
+            let garbage = self.replica.find_garbage(now_ns, &candidates);
+            let unconfirmed = self.unconfirmed_segments();
+            self.runtime.spawn(async move {
+                if history::may_delete_sources(&store, unconfirmed).await
+                    && let Err(error) = store.delete_garbage(garbage).await
+                {
+                    tracing::warn!(%error, "garbage collection failed");
+                }
+            });
+        }
+        let completed = ready.outcomes.chunk_by(|a, b| a.0 == b.0).map(|outcomes| {
+            let token = outcomes[0].0;
+            self.proposals.remove(&token);
+            self.in_flight = (self.in_flight.0 - 1, now_ns);
+            (token, outcomes.iter().map(|(_, outcome)| *outcome).collect())
+        });
+        Ok(JournalProgress {
+            applied: ready.applied,
+            completed: completed.collect(),
+            barriers: ready.read_barriers,
+            refusing_peers: std::mem::take(&mut self.refusing_peers),
+        })
+    }
+
+    /// Names the object that a replica's failure concerns.
+    fn diagnose(&self, failure: JournalError) -> JournalError {
+        let (location, fault) = match failure {
+            JournalError::Replica(ReplicaFailure::BrokenChain { position, fault }) => {
+                (ObjectLocation::Entry(position), fault)
+            }
+            JournalError::Replica(ReplicaFailure::EntryOverwritten { position })
+                if !self.is_ready() && self.may_lack_snapshot =>
+            {
+                let segment = ObjectLocation::Segment { first_position: position, generation: 0 };
+                (segment, ChainFault::Missing)
+            }
+            failure => return failure,
+        };
+        JournalError::from_fault(&self.store, location, fault)
+    }
+
+    /// Stops all other brokers, including those that use another database server. The future must
+    /// run before this journal is dropped.
+    pub fn halt_cluster(&self, reason: String) -> impl Future<Output = ()> + use<> {
+        // A broker that never joined may have been given a copy of a healthy cluster's database.
+        if self.is_ready() {
+            self.peers.broadcast(&ControlMessage::Halt(reason.clone()));
+        }
+        let journal = Arc::clone(&self.store.journal);
+        async move {
+            let (recorded, ()) =
+                tokio::join!(timeout(HALT_TIMEOUT, journal.halt(&reason)), sleep(HALT_LINGER));
+            if !matches!(recorded, Ok(Ok(()))) {
+                tracing::warn!("cannot record the halt in PostgreSQL; keep all brokers stopped");
+            }
+        }
+    }
+
+    /// Returns the runtime that performs the journal's I/O.
+    pub fn runtime(&self) -> &Handle {
+        &self.runtime
+    }
+
+    /// Starts the I/O for one effect. Its event is dropped if the broker has stopped by then.
+    fn start_effect(&mut self, effect: Effect, now_ns: u64) {
+        let store = self.store.clone();
+        let events = self.event_sender.clone();
+        match effect {
+            // The replica repeats a put that gets no response.
+            Effect::Put { location: ObjectLocation::Entry(_), .. }
+                if !self.is_ready() || self.history_checks >= MAX_HISTORY_CHECKS => {}
+            // Another broker's entry was applied since the replica requested this put.
+            Effect::Put { location: ObjectLocation::Entry(position), .. }
+                if position != self.replica.journal_end().position => {}
+            Effect::Put { location: ObjectLocation::Entry(_), bytes } => {
+                self.put_entry(bytes, now_ns);
+            }
+            Effect::Put { location, bytes } => {
+                let upload = self.runtime.spawn(async move {
+                    let response = store.objects.put(location, bytes).await;
+                    events.send(StorageEvent::Put(location, response)).ok();
+                });
+                // One that a peer has taken over could hang for minutes, with its segment in memory.
+                if matches!(location, ObjectLocation::Segment { .. })
+                    && let Some(previous) = self.segment_upload.replace(upload.abort_handle())
+                {
+                    previous.abort();
+                }
+            }
+            Effect::Get { location: ObjectLocation::Entry(position) } => {
+                self.get_entry(position, now_ns);
+            }
+            Effect::Get { .. } => {} // Only Maelstrom's journal gets `Run` objects.
+            Effect::SendMessage { peer, bytes } => self.peers.send(peer, bytes),
+        }
+    }
+
+    /// Reads an entry. The replica repeats a read after about a second, and on a slow connection to
+    /// a bucket the repetitions would crowd out the first attempts. So only the read of the next
+    /// entry is repeated, and each repetition replaces the last. A database coalesces reads itself.
+    fn get_entry(&mut self, position: Position, now_ns: u64) {
+        let store = self.store.clone();
+        let events = self.event_sender.clone();
+        let applied = self.replica.journal_end();
+        let is_repeated = !store.profile.has_database() && self.entry_reads.contains_key(&position);
+        if is_repeated && position != applied.position {
+            return;
+        }
+        let queued = self.queued_entries.clone();
+        let read = self.runtime.spawn(async move {
+            let lookup = store.journal.read(position, applied).await;
+            let (lookup, guard) = admit_entry(lookup, position == applied.position, &queued);
+            events.send(StorageEvent::Get(position, now_ns, lookup, guard)).ok();
+        });
+        let repetition = is_repeated.then(|| read.abort_handle());
+        if let Some(previous) = self.entry_reads.insert(position, repetition).flatten() {
+            previous.abort();
+        }
+    }
+
+    /// Puts the next entry, and in a bucket then checks that the entry before it still exists. No
+    /// later check could tell that the storage was emptied or restored between the two.
+    fn put_entry(&mut self, entry: Bytes, now_ns: u64) {
+        let store = self.store.clone();
+        let events = self.event_sender.clone();
+        let end = self.replica.journal_end();
+        let location = ObjectLocation::Entry(end.position);
+        if store.profile.has_database() {
+            self.runtime.spawn(async move {
+                events
+                    .send(StorageEvent::Put(location, store.journal.append(end, entry).await))
+                    .ok();
+            });
+            return;
+        }
+        // A repetition would compete with the upload for bandwidth. The HTTP layer hedges it.
+        if let Some((position, upload)) = &self.entry_upload
+            && *position == end.position
+            && !upload.is_finished()
+            && entry.len() > SMALL_ENTRY_BYTES
+        {
+            return;
+        }
+        let lookahead = match now_ns.saturating_sub(self.history_checked_at_ns.unwrap_or(0)) {
+            ..HISTORY_CHECK_INTERVAL_NS => None,
+            HISTORY_CHECK_INTERVAL_NS..STALE_AFTER_NS => Some(Lookahead::NextEntry),
+            _ => Some(Lookahead::Search),
+        };
+        self.history_checks += 1;
+        let upload = self.runtime.spawn(async move {
+            let checked = match lookahead {
+                Some(lookahead) => history::check_end(&store, end, lookahead).await,
+                None => Ok(()),
+            };
+            let response = if checked.is_ok() {
+                store.journal.append(end, entry).await
+            } else {
+                PutResponse::Unknown
+            };
+            events.send(StorageEvent::Put(location, response)).ok();
+            let checked = match response {
+                PutResponse::Unknown => checked,
+                _ => history::check_last_entry(&store, end).await,
+            };
+            events.send(StorageEvent::HistoryChecked(checked)).ok();
+        });
+        self.entry_upload = Some((end.position, upload.abort_handle()));
+    }
+
+    /// Starts the maintenance that is due: trimming, and either a segment rewrite or a garbage
+    /// collection. A rewrite passes the corruption that it steps over to `report`.
+    pub fn maintain_storage(&mut self, report: impl FnMut(&ReadError) + Send + 'static) {
+        let now_ns = self.now_ns();
+        if now_ns >= self.trim_at_ns {
+            self.trim();
+        }
+        // The segment that a rewrite is uploading is not referenced yet.
+        if self.is_rewriting || self.replica.is_rewriting() {
+            return;
+        }
+        if now_ns >= self.gc_at_ns {
+            self.warn_of_long_segment_list();
+            self.collect_garbage();
+        } else if now_ns >= self.rewrite_at_ns {
+            self.rewrite_segments(report);
+        }
+    }
+
+    fn warn_of_long_segment_list(&self) {
+        let SegmentListSize { bytes, limit_bytes } = self.segment_list_size();
+        if bytes > limit_bytes / 5 * 4 {
+            tracing::warn!(
+                bytes,
+                limit_bytes,
+                "produce requests fail once the segment list is full; delete topics or reduce their retention"
+            );
+        }
+    }
+
+    /// Deletes the old entries that a snapshot has replaced.
+    fn trim(&mut self) {
+        let Some((snapshot, end)) = self.replica.newest_snapshot() else { return };
+        let store = self.store.clone();
+        let events = self.event_sender.clone();
+        let mut segments = self.unconfirmed_segments();
+        self.trim_at_ns = u64::MAX;
+        self.runtime.spawn(async move {
+            if !history::may_delete_sources(&store, segments.clone()).await {
+                segments.clear();
+            } else if let Err(error) = store.journal.trim(snapshot, end).await {
+                tracing::warn!(%error, "trimming the journal failed");
+            }
+            events.send(StorageEvent::Trimmed(segments)).ok();
+        });
+    }
+
+    /// Returns the listed segments that have not been found in the storage yet.
+    fn unconfirmed_segments(&mut self) -> Vec<ObjectLocation> {
+        let (stored, unconfirmed): (Vec<_>, _) =
+            self.replica.listed_segments().partition(|it| self.stored_segments.contains(it));
+        self.stored_segments = stored.into_iter().collect();
+        unconfirmed
+    }
+
+    /// Starts a segment rewrite on another thread, to bound the number of segments.
+    fn rewrite_segments(&mut self, report: impl FnMut(&ReadError) + Send + 'static) {
+        let (Some(rewrite), events) = (self.replica.next_rewrite(), self.event_sender.clone())
+        else {
+            return;
+        };
+        self.is_rewriting = true;
+        self.runtime.spawn_blocking(move || {
+            let rewritten = rewrite.run_and_report(report).unwrap_or_else(|error| {
+                tracing::warn!(%error, "segment rewrite failed");
+                None
+            });
+            events.send(StorageEvent::Rewritten(rewritten)).ok(); // Fails only if the broker has stopped.
+        });
+    }
+
+    /// Deletes old objects that the journal no longer references.
+    fn collect_garbage(&mut self) {
+        self.gc_at_ns = self.now_ns() + self.limits.gc_interval_ns;
+        self.rewrite_at_ns = self.now_ns() + self.limits.rewrite_pause_ns();
+        let store = Arc::clone(&self.store.objects);
+        let events = self.event_sender.clone();
+        let age = self.limits.min_garbage_age;
+        let is_in_use = self.replica.data_objects_in_use();
+        self.runtime.spawn(async move {
+            match store.list_older_than(age, is_in_use).await {
+                Ok(locations) => _ = events.send(StorageEvent::OldObjects(locations)),
+                Err(error) => tracing::warn!(?store, %error, "garbage collection failed"),
+            }
+        });
+    }
+
+    /// Connects to the other brokers once the secret is known, and sends this broker's address to
+    /// new ones.
+    pub fn update_peer_connections(
+        &mut self,
+        own_id: i32,
+        own_address: &[u8],
+        peers: &[PeerAddress],
+    ) {
+        let now_ns = self.now_ns();
+        let secret = handshake::read_secret(self.engine());
+        let events = self.event_sender.clone();
+        let on_refusal = move |id| _ = events.send(StorageEvent::PeerRefused(id));
+        let changes =
+            self.peers.update((own_id, own_address), secret, peers, &self.runtime, on_refusal);
+        changes.removed.into_iter().for_each(|peer| self.replica.remove_peer(now_ns, peer));
+        changes.added.into_iter().for_each(|peer| self.replica.add_peer(now_ns, peer));
+    }
+
+    /// Returns whether there is an inter-broker connection to this instance id.
+    pub fn is_peer(&self, id: i32) -> bool {
+        self.peers.peer(id).is_some()
+    }
+
+    /// Stops waiting for a peer that has probably failed.
+    pub fn abandon_peer(&mut self, id: i32) {
+        let now_ns = self.now_ns();
+        if let Some(peer) = self.peers.peer(id) {
+            self.replica.remove_peer(now_ns, peer);
+            self.replica.add_peer(now_ns, peer);
+        }
+    }
+
+    /// Sends a message to all peers.
+    pub fn broadcast(&self, message: &ControlMessage) {
+        self.peers.broadcast(message);
+    }
+
+    /// Makes the next [`poll`](Self::poll) fail, because a peer has stopped the cluster.
+    pub fn handle_halt(&mut self, reason: String) {
+        self.failure = Some(JournalError::Diverged(reason));
+    }
+
+    /// Handles a replica's message from the broker with this instance id.
+    pub fn handle_peer_message(&mut self, id: i32, message: &[u8]) {
+        let now_ns = self.now_ns();
+        let Some(peer) = self.peers.peer(id) else { return };
+        if let Err(error) = self.replica.handle_message(now_ns, peer, message) {
+            tracing::warn!(peer = id, %error, "invalid message from another broker");
+        }
+    }
+}
+
+/// Counts a found entry as `queued`. If too many are, and the replica does not need this one next,
+/// fails the read instead. The replica repeats it.
+fn admit_entry(
+    lookup: EntryLookup,
+    is_next: bool,
+    queued: &PinnedMemory,
+) -> (EntryLookup, PinGuard) {
+    let EntryLookup::Found(entry) = &lookup else { return (lookup, queued.track(0)) };
+    if !is_next && queued.bytes() > MAX_QUEUED_ENTRY_BYTES {
+        return (EntryLookup::Unknown, queued.track(0));
+    }
+    let guard = queued.track(entry.len());
+    (lookup, guard)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_next_entry_is_admitted_to_a_full_queue() {
+        let queued = PinnedMemory::default();
+        let entry = Bytes::from(vec![0; 6 << 20]);
+        let admit = |is_next| admit_entry(EntryLookup::Found(entry.clone()), is_next, &queued);
+        let events = [false, false, false, false, true].map(admit);
+        let is_found = events.each_ref().map(|it| matches!(it.0, EntryLookup::Found(_)));
+        assert_eq!(is_found, [true, true, true, false, true]);
+        drop(events);
+        assert_eq!(queued.bytes(), 0);
+    }
+
+    /// Brokers with other limits would freeze the state at other positions.
+    #[test]
+    fn storage_limits_are_stable_across_releases() {
+        use JournalProfile::{Bucket, Database, DatabaseAndBucket};
+        let limits = [Bucket, Database, DatabaseAndBucket].map(StorageLimits::new);
+        let limits = limits.map(|limits| (limits.retained_entries, limits.segment_bytes));
+        assert_eq!(limits, [(1 << 16, 16 << 20), (1 << 20, 8 << 20), (1 << 20, 8 << 20)]);
+    }
+}

@@ -1,0 +1,401 @@
+//! The membership of share groups (KIP-932). Every member is assigned all partitions of the topics
+//! that it subscribes to, so nothing is revoked and there is no rebalance. The state of records is
+//! not here but in the engine, and fetches do not depend on membership.
+
+use bytes::BufMut;
+use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::share_group_describe_response::{self as described, DescribedGroup};
+use kafka_protocol::messages::share_group_heartbeat_response::{Assignment, TopicPartitions};
+use kafka_protocol::messages::{
+    ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse, TopicName,
+};
+use kafka_protocol::protocol::StrBytes;
+use straum_engine::{Engine, RegisterVersion};
+use straum_protocol::acl::Operation;
+use straum_protocol::batch::StaticApiError;
+use straum_protocol::consumer_protocol::{MAX_TOPIC_NAMES, TopicNames};
+use straum_protocol::convert::lossless_cast;
+
+use super::member::{Member, MemberInfo, MemberState, Members};
+use super::memory::{Allowance, Growth, allocated_bytes};
+use super::partitions::{PartitionRange, PartitionSet};
+use super::stored::{
+    GroupType, Reader, StoredGroup, StoredMember, group_register, put_partitions, to_str_bytes,
+};
+use super::{ClientInfo, Group, copy_str};
+use crate::metadata::acls::Resource;
+use crate::metadata::image::MetadataImage;
+use crate::metadata::topics::Topic;
+
+/// The epoch with which a member joins.
+pub(super) const JOIN_EPOCH: i32 = 0;
+
+/// The epoch with which a member leaves.
+const LEAVE_EPOCH: i32 = -1;
+
+/// The epoch of a group that has never had a member, as in Kafka.
+const INITIAL_GROUP_EPOCH: i32 = 1;
+
+const UNKNOWN_MEMBER: StaticApiError =
+    (ResponseError::UnknownMemberId, "the member is not in the group");
+
+const GROUP_TOO_LARGE: StaticApiError = (
+    ResponseError::GroupMaxSizeReached,
+    "the group has too many members, or its metadata exceeds the memory limit",
+);
+
+/// Returns the name and version of a group's register, if it is stored as a share group. Unlike
+/// the group's members, this is known at every broker. The version changes with the group epoch.
+pub fn share_group_register(engine: &Engine, id: &str) -> Option<(String, RegisterVersion)> {
+    let register = group_register(id);
+    let (version, value) = engine.register(&register)?;
+    (GroupType::decode(&mut Reader(value))? == GroupType::Share).then_some((register, version))
+}
+
+/// The state of a member of a share group.
+#[derive(Debug, Default)]
+struct ShareState {
+    /// The group epoch in which the member's subscription or assignment last changed.
+    epoch: i32,
+    previous_epoch: i32,
+    assigned: PartitionSet,
+    /// The image's topics version from which `assigned` was derived. It is not stored.
+    topics_version: Option<u64>,
+}
+
+impl MemberState for ShareState {
+    fn encode(&self) -> Option<Vec<u8>> {
+        let mut out = Vec::new();
+        out.put_i32(self.epoch);
+        out.put_i32(self.previous_epoch);
+        put_partitions(&mut out, &self.assigned);
+        Some(out)
+    }
+
+    fn decode(value: &[u8], _: &MemberInfo, _: u64) -> Option<Self> {
+        let mut reader = Reader(value);
+        Some(Self {
+            epoch: reader.i32()?,
+            previous_epoch: reader.i32()?,
+            assigned: reader.partitions()?,
+            topics_version: None,
+        })
+    }
+
+    fn memory_bytes(&self) -> usize {
+        assignment_bytes(&self.assigned)
+    }
+}
+
+/// Returns the memory of an assignment, here and in its register.
+fn assignment_bytes(assigned: &PartitionSet) -> usize {
+    allocated_bytes(2 * assigned.ranges().len().max(1) * size_of::<PartitionRange>())
+}
+
+fn expires_at_ms(member: &Member<ShareState>) -> u64 {
+    member.last_seen_ms + member.info().session_timeout_ms
+}
+
+/// Returns all partitions of the subscribed topics that a member may describe.
+fn assign(info: &MemberInfo, image: &MetadataImage) -> PartitionSet {
+    let topics = info.topic_names.iter().filter_map(|name| image.topic(name));
+    let is_visible = |topic: &&Topic| {
+        let resource = Resource::Topic(&topic.name);
+        image.acls().is_authorized(info.client.identity(), Operation::Describe, resource)
+    };
+    let ranges = topics.filter(is_visible).map(|topic| PartitionRange {
+        topic: topic.id,
+        start: 0,
+        end: lossless_cast(topic.partition_count()),
+        epoch: 0,
+    });
+    PartitionSet::new(ranges.collect())
+}
+
+/// A share group.
+#[derive(Debug)]
+pub struct ShareGroup {
+    /// It rises when a member joins or leaves, and when a subscription or an assignment changes.
+    epoch: i32,
+    members: Members<ShareState>,
+}
+
+impl Default for ShareGroup {
+    fn default() -> Self {
+        Self { epoch: INITIAL_GROUP_EPOCH, members: Members::default() }
+    }
+}
+
+impl ShareGroup {
+    /// Restores a group from its registers.
+    pub(super) fn restore(
+        stored: &StoredGroup,
+        members: &[StoredMember<'_>],
+        now_ms: u64,
+    ) -> Option<Self> {
+        Some(Self { epoch: stored.generation, members: Members::restore(members, now_ms)? })
+    }
+
+    /// Handles `ShareGroupHeartbeat`, which also joins and leaves the group. The group is unchanged
+    /// if it fails.
+    pub(super) fn heartbeat(
+        &mut self,
+        request: &ShareGroupHeartbeatRequest,
+        client: ClientInfo,
+        (image, allowance): (&MetadataImage, Allowance),
+        now_ms: u64,
+    ) -> Result<ShareGroupHeartbeatResponse, StaticApiError> {
+        let id = &request.member_id;
+        let response = ShareGroupHeartbeatResponse::default().with_member_id(Some(id.clone()));
+        // With a subscription that another client has chosen, a member could be made to consume
+        // a secret topic into the dead-letter topic.
+        let owner = self.members.get(id).map(|member| member.info().client.identity());
+        if request.member_epoch != JOIN_EPOCH && owner.is_some_and(|it| it != client.identity()) {
+            let reason = "another principal or host has joined with this member id";
+            return Err((ResponseError::FencedMemberEpoch, reason));
+        }
+        if request.member_epoch == LEAVE_EPOCH {
+            let has_left = self.retain_members(|member| member.id() != id);
+            return has_left.then(|| response.with_member_epoch(LEAVE_EPOCH)).ok_or(UNKNOWN_MEMBER);
+        }
+        self.check_epoch(id, request.member_epoch)?;
+        let settings = image.group_settings(&request.group_id).share;
+        match self.updated_info(request, client, settings.session_timeout_ms)? {
+            Some(info) => {
+                let allowance = allowance.with_max_members(settings.max_members);
+                self.upsert_member(info, image, allowance, now_ms)?;
+            }
+            None => self.refresh_assignment(id, image, allowance),
+        }
+        let member = self.members.get_mut(id).ok_or(UNKNOWN_MEMBER)?;
+        member.last_seen_ms = now_ms;
+        // A member sends its subscription again after a failure, when it may have lost a response.
+        let needs_assignment =
+            request.member_epoch != member.state.epoch || request.subscribed_topic_names.is_some();
+        let assignment = needs_assignment.then(|| {
+            let topics = member.state.assigned.by_topic(|id, numbers| {
+                TopicPartitions::default().with_topic_id(id).with_partitions(numbers)
+            });
+            Assignment::default().with_topic_partitions(topics)
+        });
+        let interval_ms = i32::try_from(settings.heartbeat_interval_ms).unwrap_or(i32::MAX);
+        Ok(response
+            .with_member_epoch(member.state.epoch)
+            .with_heartbeat_interval_ms(interval_ms)
+            .with_assignment(assignment))
+    }
+
+    /// Accepts a member's previous epoch too: the response with the new one may have been lost.
+    fn check_epoch(&self, id: &StrBytes, epoch: i32) -> Result<(), StaticApiError> {
+        if epoch == JOIN_EPOCH {
+            return Ok(());
+        }
+        let state = &self.members.get(id).ok_or(UNKNOWN_MEMBER)?.state;
+        if epoch == state.epoch || epoch == state.previous_epoch {
+            return Ok(());
+        }
+        let reason =
+            "the member epoch is fenced; the member must abandon all its partitions and rejoin";
+        Err((ResponseError::FencedMemberEpoch, reason))
+    }
+
+    /// Returns a member's info after a heartbeat, or `None` if it is unchanged. Fields that the
+    /// request omits keep their values.
+    fn updated_info(
+        &self,
+        request: &ShareGroupHeartbeatRequest,
+        client: ClientInfo,
+        session_timeout_ms: u64,
+    ) -> Result<Option<MemberInfo>, StaticApiError> {
+        let previous = self.members.get(&request.member_id).map(Member::info);
+        let joining = || MemberInfo { id: copy_str(&request.member_id), ..MemberInfo::default() };
+        let mut info = previous.cloned().unwrap_or_else(joining);
+        info.session_timeout_ms = session_timeout_ms;
+        if let Some(rack_id) = &request.rack_id {
+            info.rack_id = Some(copy_str(rack_id));
+        }
+        if let Some(names) = &request.subscribed_topic_names {
+            let names = Some(names).filter(|names| names.len() <= MAX_TOPIC_NAMES);
+            let reason = "the subscription has too many topic names, or they are too long";
+            info.topic_names = names
+                .and_then(|names| TopicNames::new(names))
+                .ok_or((ResponseError::GroupMaxSizeReached, reason))?;
+            info.client = client;
+        }
+        Ok((previous != Some(&info)).then_some(info))
+    }
+
+    /// Adds or updates a member, if it and its assignment fit.
+    fn upsert_member(
+        &mut self,
+        info: MemberInfo,
+        image: &MetadataImage,
+        allowance: Allowance,
+        now_ms: u64,
+    ) -> Result<(), StaticApiError> {
+        let allowance = self.members.admit(&info, allowance).map_err(|_| GROUP_TOO_LARGE)?;
+        let assigned = assign(&info, image);
+        let old_bytes = self.members.get(&info.id).map_or(0, |old| old.state.memory_bytes());
+        if !allowance.admits(old_bytes, assignment_bytes(&assigned), Growth::ExistingMember) {
+            return Err(GROUP_TOO_LARGE);
+        }
+        let (member, previous) = self.members.upsert(info, now_ms);
+        member.state.topics_version = Some(image.topics_version());
+        let is_resubscribed = previous.is_none_or(|old| !old.has_same_subscription(member.info()));
+        if is_resubscribed || assigned != member.state.assigned {
+            reassign(member, assigned, &mut self.epoch);
+        }
+        Ok(())
+    }
+
+    /// Brings an assignment up to date with the topics and ACLs. If there is no memory for that,
+    /// the member keeps what it has until a later heartbeat.
+    fn refresh_assignment(&mut self, id: &StrBytes, image: &MetadataImage, allowance: Allowance) {
+        let version = Some(image.topics_version());
+        let member = self.members.get_mut(id).filter(|it| it.state.topics_version != version);
+        let Some(member) = member else { return };
+        let assigned = assign(member.info(), image);
+        let old_bytes = member.state.memory_bytes();
+        let new_bytes = assignment_bytes(&assigned);
+        if allowance.admits(old_bytes, new_bytes, Growth::ExistingMember) {
+            member.state.topics_version = version;
+            if assigned != member.state.assigned {
+                reassign(member, assigned, &mut self.epoch);
+            }
+        }
+    }
+
+    /// Removes the members that `keep` rejects. Returns whether there were any.
+    fn retain_members(&mut self, keep: impl FnMut(&mut Member<ShareState>) -> bool) -> bool {
+        let has_removed = self.members.retain(keep);
+        if has_removed {
+            self.epoch = next_epoch(self.epoch);
+        }
+        has_removed
+    }
+
+    /// Removes members whose sessions have expired.
+    pub(super) fn tick(&mut self, now_ms: u64) {
+        self.retain_members(|member| expires_at_ms(member) > now_ms);
+    }
+
+    /// Takes a snapshot for `ShareGroupDescribe`.
+    pub fn snapshot(&self) -> ShareGroupSnapshot {
+        let members = self.members.iter().map(|member| MemberSnapshot {
+            info: member.info().clone(),
+            epoch: member.state.epoch,
+            assigned: member.state.assigned.clone(),
+        });
+        let group = DescribedGroup::default()
+            .with_group_state(StrBytes::from_static_str(self.state()))
+            .with_group_epoch(self.epoch)
+            .with_assignment_epoch(self.epoch)
+            .with_assignor_name(StrBytes::from_static_str("simple"));
+        ShareGroupSnapshot { group, members: members.collect(), memory_bytes: self.memory_bytes() }
+    }
+}
+
+/// Epochs are only compared for equality, so they can start again.
+fn next_epoch(epoch: i32) -> i32 {
+    epoch.checked_add(1).unwrap_or(INITIAL_GROUP_EPOCH)
+}
+
+/// Gives a member an assignment in a new epoch of its group.
+fn reassign(member: &mut Member<ShareState>, assigned: PartitionSet, group_epoch: &mut i32) {
+    *group_epoch = next_epoch(*group_epoch);
+    member.state.previous_epoch = std::mem::replace(&mut member.state.epoch, *group_epoch);
+    member.state.assigned = assigned;
+    member.mark_assignment_unsaved();
+}
+
+impl Group for ShareGroup {
+    fn member_count(&self) -> usize {
+        self.members.len()
+    }
+
+    fn state(&self) -> &'static str {
+        if self.members.is_empty() { "Empty" } else { "Stable" }
+    }
+
+    fn generation(&self) -> i32 {
+        self.epoch
+    }
+
+    fn next_deadline_ms(&self) -> u64 {
+        self.members.iter().map(expires_at_ms).min().unwrap_or(u64::MAX)
+    }
+
+    fn memory_bytes(&self) -> usize {
+        self.members.memory_bytes()
+    }
+
+    fn register_bytes(&self) -> usize {
+        self.members.register_bytes()
+    }
+
+    fn to_stored(&self) -> StoredGroup {
+        StoredGroup { group_type: GroupType::Share, generation: self.epoch, ..Default::default() }
+    }
+
+    fn take_unsaved(&mut self) -> Vec<(String, Option<Vec<u8>>)> {
+        self.members.take_unsaved()
+    }
+}
+
+/// A share group as of one moment. Its description can be many times larger, and is not built on
+/// the broker's thread.
+#[derive(Debug)]
+pub struct ShareGroupSnapshot {
+    /// The description without members.
+    group: DescribedGroup,
+    members: Vec<MemberSnapshot>,
+    memory_bytes: usize,
+}
+
+#[derive(Debug)]
+struct MemberSnapshot {
+    info: MemberInfo,
+    epoch: i32,
+    assigned: PartitionSet,
+}
+
+impl ShareGroupSnapshot {
+    /// Returns the memory that the snapshot may keep alive, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        self.memory_bytes
+    }
+
+    /// Returns the memory that [`describe`](Self::describe) allocates, in bytes.
+    pub fn description_bytes(&self, image: &MetadataImage) -> usize {
+        let members = self.members.iter().map(|member| {
+            let name_bytes = member.info.topic_names.iter().count() * size_of::<TopicName>();
+            let assignment_bytes =
+                member.assigned.description_bytes::<described::TopicPartitions>(image);
+            size_of::<described::Member>() + name_bytes + assignment_bytes
+        });
+        members.sum()
+    }
+
+    /// Describes the group. The group id is left unset.
+    pub fn describe(self, image: &MetadataImage) -> DescribedGroup {
+        let members = self.members.into_iter().map(|MemberSnapshot { info, epoch, assigned }| {
+            let mut topics = assigned.by_topic(|id, numbers| {
+                let name = image.topic_by_id(id).map_or("", |topic| &topic.name);
+                described::TopicPartitions::default()
+                    .with_topic_id(id)
+                    .with_topic_name(TopicName(to_str_bytes(name)))
+                    .with_partitions(numbers)
+            });
+            topics.retain(|topic| !topic.topic_name.is_empty()); // Deleted since the last heartbeat.
+            described::Member::default()
+                .with_member_id(info.id)
+                .with_rack_id(info.rack_id)
+                .with_member_epoch(epoch)
+                .with_client_id(info.client.id)
+                .with_client_host(info.client.host)
+                .with_subscribed_topic_names(info.topic_names.to_vec())
+                .with_assignment(described::Assignment::default().with_topic_partitions(topics))
+        });
+        self.group.with_members(members.collect())
+    }
+}

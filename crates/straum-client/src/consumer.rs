@@ -1,0 +1,367 @@
+//! Reading records: single fetches, and a consumer that keeps a fetch in flight at each leader.
+
+use std::borrow::Borrow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{ControlFlow, Range};
+use std::time::Duration;
+
+use bytes::Bytes;
+use kafka_protocol::error::ResponseError::{
+    NotLeaderOrFollower, UnknownTopicId, UnknownTopicOrPartition,
+};
+use kafka_protocol::messages::FetchRequest;
+use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
+use kafka_protocol::messages::fetch_response::PartitionData;
+use straum_engine::{AbortedTransaction, Payload};
+use straum_protocol::aborted::AbortedBatchFilter;
+use straum_protocol::batch::{
+    has_valid_checksum, is_control, is_empty, read_header, split_batches,
+};
+use straum_protocol::record_content::RecordContent;
+use straum_protocol::records::{Decompressor, RecordIter};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use uuid::Uuid;
+
+use super::connection::Endpoint;
+use super::error::{ClientError, Result, Subject, check};
+use super::groups::Offsets;
+use super::offsets::IsolationLevel;
+use super::topics::Topic;
+use super::{Client, MAX_BACKOFF, Results, Routed, TopicPartition, by_topic};
+
+/// The size limit of a fetch response's records, in bytes. The first batch may exceed it.
+const MAX_FETCH_BYTES: i32 = 4 * 1024 * 1024;
+
+/// The time that a consumer's fetch waits for records, as in Kafka (`fetch.max.wait.ms`).
+const MAX_WAIT: Duration = Duration::from_millis(500);
+
+/// The time for which a single fetch waits for a quota before it fails.
+const MAX_THROTTLE: Duration = Duration::from_secs(2);
+
+/// Topic ids by name. Newer brokers are asked by id, and never mistake a recreated topic for the
+/// deleted one (KIP-516).
+type TopicIds = BTreeMap<String, Uuid>;
+
+/// The record batches that one fetch returned for a partition.
+#[derive(Clone, Debug)]
+pub struct Fetched {
+    /// The partition.
+    pub partition: TopicPartition,
+    /// The offset that was asked for. The first batch may start before it.
+    pub fetch_offset: i64,
+    /// The batches. The last one may be truncated.
+    pub batches: Bytes,
+    /// The aborted transactions among the batches, whose records are skipped.
+    pub aborted: Vec<AbortedTransaction>,
+}
+
+/// A consumed record.
+#[derive(Clone, Debug)]
+pub struct Record<'a> {
+    /// The offset.
+    pub offset: i64,
+    /// The timestamp in Unix milliseconds, or -1.
+    pub timestamp_ms: i64,
+    /// The id of the idempotent producer that wrote the record.
+    pub producer_id: Option<u64>,
+    /// The encoded size of the content, in bytes.
+    pub size_bytes: usize,
+    /// The key, value and headers.
+    pub content: RecordContent<'a>,
+}
+
+impl Fetched {
+    fn new(partition: TopicPartition, fetch_offset: i64, data: PartitionData) -> Result<Self> {
+        check(data.error_code, None, || Subject::partition(&partition))?;
+        let aborted =
+            data.aborted_transactions.iter().flatten().map(|aborted| AbortedTransaction {
+                producer: aborted.producer_id.cast_unsigned(),
+                first_offset: aborted.first_offset.cast_unsigned(),
+            });
+        let aborted = aborted.collect();
+        let batches = data.records.unwrap_or_default();
+        Ok(Self { partition, fetch_offset, batches, aborted })
+    }
+
+    /// Returns the offset after the last complete batch, or the fetch offset if there is none.
+    pub fn next_offset(&self) -> i64 {
+        let ends = split_batches(&self.batches).map(|(offsets, _)| offsets.end.cast_signed());
+        ends.fold(self.fetch_offset, i64::max)
+    }
+
+    /// Calls `visit` for each record from the fetch offset on, except those of aborted
+    /// transactions. Returns the offset of the record at which it breaks, or else the [next
+    /// offset](Self::next_offset).
+    ///
+    /// # Errors
+    /// Fails at a batch that is corrupt, or decompresses to more than `max_batch_bytes`.
+    pub fn visit_records(
+        &self,
+        max_batch_bytes: usize,
+        visit: impl FnMut(Record<'_>) -> ControlFlow<()>,
+    ) -> Result<i64> {
+        let visited = self.visit_records_with(|| Decompressor::new(max_batch_bytes), visit);
+        visited.map_err(|(_, error)| error)
+    }
+
+    /// Like [`visit_records`](Self::visit_records), with the caller's decompressor for each batch.
+    /// An error comes with the offsets of its batch.
+    ///
+    /// # Errors
+    /// Fails if a batch is corrupt, or too large to decompress.
+    pub fn visit_records_with<D: Borrow<Decompressor>>(
+        &self,
+        decompressor: impl Fn() -> D,
+        mut visit: impl FnMut(Record<'_>) -> ControlFlow<()>,
+    ) -> std::result::Result<i64, (Range<i64>, ClientError)> {
+        let mut aborted = AbortedBatchFilter::new(self.aborted.clone());
+        for (offsets, bytes) in split_batches(&self.batches) {
+            let unreadable = |reason: &str| {
+                let subject = Subject::partition(&self.partition);
+                let offset = offsets.start;
+                let line = format!("{subject}: the batch at offset {offset} {reason}");
+                (offset.cast_signed()..offsets.end.cast_signed(), ClientError::Invalid(line))
+            };
+            if !has_valid_checksum(bytes) {
+                return Err(unreadable("is corrupt, or in a message format before Kafka 0.11"));
+            }
+            let count = u32::try_from(offsets.end - offsets.start).unwrap_or(u32::MAX);
+            let payload = Payload { offset: offsets.start, count, time_ms: 0, bytes };
+            if aborted.is_aborted(&payload) || is_control(bytes) || is_empty(bytes) {
+                continue;
+            }
+            let header = read_header(bytes).ok_or_else(|| unreadable("has an invalid header"))?;
+            let body = decompressor()
+                .borrow()
+                .decompress(&header, bytes)
+                .map_err(|error| unreadable(&format!("cannot be decompressed: {error}")))?;
+            let producer_id = header.producer.map(|producer| producer.id);
+            let mut records = RecordIter::new(header, &body);
+            for _ in 0..header.count {
+                let record = records.next().ok_or_else(|| unreadable("has a malformed record"))?;
+                let offset = offsets.start.cast_signed().saturating_add(record.offset_delta.into());
+                let timestamp_ms = record.time_ms;
+                let size_bytes = record.content.len();
+                if let Some(content) = RecordContent::parse(record.content)
+                    && offset >= self.fetch_offset
+                    && visit(Record { offset, timestamp_ms, producer_id, size_bytes, content })
+                        .is_break()
+                {
+                    return Ok(offset);
+                }
+            }
+        }
+        Ok(self.next_offset())
+    }
+}
+
+impl Client {
+    /// Fetches once from each partition at its offset, without waiting for new records. A leader
+    /// returns about 4 MiB in all, so a partition that has records may still get none. Fails if
+    /// a quota would delay it by more than two seconds.
+    pub async fn fetch(
+        &self,
+        offsets: &Offsets,
+        isolation: IsolationLevel,
+    ) -> Results<TopicPartition, Fetched> {
+        let partitions: Vec<_> = offsets.keys().cloned().collect();
+        self.route(partitions, |leader, partitions| async move {
+            let offsets: Vec<_> =
+                partitions.into_iter().map(|it| (it.clone(), offsets[&it])).collect();
+            let ids: TopicIds = {
+                let state = self.state();
+                let id = |name| Some(state.topics.get(name)?.0);
+                offsets
+                    .iter()
+                    .map(|(it, _)| (it.topic.clone(), id(&it.topic).unwrap_or_default()))
+                    .collect()
+            };
+            self.fetch_from(&leader, &offsets, &ids, isolation, Duration::ZERO, MAX_THROTTLE).await
+        })
+        .await
+    }
+
+    async fn fetch_from(
+        &self,
+        leader: &Endpoint,
+        offsets: &[(TopicPartition, i64)],
+        ids: &TopicIds,
+        isolation: IsolationLevel,
+        max_wait: Duration,
+        mut max_throttle: Duration,
+    ) -> Result<Results<TopicPartition, Fetched>> {
+        let entries = offsets.iter().map(|(it, offset)| {
+            let entry = FetchPartition::default().with_partition(it.partition);
+            (it, entry.with_fetch_offset(*offset).with_partition_max_bytes(MAX_FETCH_BYTES))
+        });
+        let topics = by_topic(entries).map(|(name, entries)| {
+            let id = ids.get(&**name).copied().unwrap_or_default();
+            FetchTopic::default().with_topic(name).with_topic_id(id).with_partitions(entries)
+        });
+        let request = FetchRequest::default()
+            .with_max_wait_ms(i32::try_from(max_wait.as_millis()).unwrap_or(i32::MAX))
+            .with_min_bytes(1)
+            .with_max_bytes(MAX_FETCH_BYTES)
+            .with_isolation_level(isolation as i8)
+            .with_topics(topics.collect());
+        let mut response = self.send_to(leader, &request).await?;
+        while response.throttle_time_ms > 0 && response.responses.is_empty() {
+            let throttle = Duration::from_millis(response.throttle_time_ms.unsigned_abs().into());
+            max_throttle = max_throttle.checked_sub(throttle).ok_or_else(|| {
+                let seconds = throttle.as_secs() + 1;
+                let reason = format!("the consumer_byte_rate quota is used up for {seconds} s");
+                ClientError::Invalid(reason)
+            })?;
+            sleep(throttle).await;
+            response = self.send_to(leader, &request).await?;
+        }
+        check(response.error_code, None, || Subject::new("fetch"))?;
+        let offsets: Offsets = offsets.iter().cloned().collect();
+        let mut results = Results::new();
+        for topic in response.responses {
+            let by_id = ids.iter().find(|(_, id)| topic.topic.is_empty() && **id == topic.topic_id);
+            let name = by_id.map_or(&**topic.topic, |(name, _)| name);
+            for data in topic.partitions {
+                let partition = TopicPartition::new(name, data.partition_index);
+                if let Some(offset) = offsets.get(&partition) {
+                    results.insert(partition.clone(), Fetched::new(partition, *offset, data));
+                }
+            }
+        }
+        Ok(results)
+    }
+}
+
+/// A completed fetch: the leader, the partitions that were asked for, and the response.
+type Completion = (Endpoint, Vec<TopicPartition>, Result<Results<TopicPartition, Fetched>>);
+
+/// A consumer of explicitly assigned partitions of one topic.
+#[derive(Debug)]
+pub struct Consumer {
+    client: Client,
+    topic: Topic,
+    isolation: IsolationLevel,
+    /// The offset to fetch next in each partition.
+    positions: Offsets,
+    fetches: JoinSet<Completion>,
+    /// The partitions of the fetch in flight at each leader.
+    in_flight: BTreeMap<Endpoint, Vec<TopicPartition>>,
+    /// Whether the last fetch failed, so that the next one backs off.
+    has_failed: bool,
+}
+
+impl Consumer {
+    /// Creates a consumer that reads each partition from its offset on.
+    pub fn new(
+        client: &Client,
+        topic: &Topic,
+        positions: Offsets,
+        isolation: IsolationLevel,
+    ) -> Self {
+        Self {
+            client: client.clone(),
+            topic: topic.clone(),
+            isolation,
+            positions,
+            fetches: JoinSet::new(),
+            in_flight: BTreeMap::new(),
+            has_failed: false,
+        }
+    }
+
+    /// Waits for the next fetch response, which may be empty. The following fetch runs while the
+    /// caller processes this one. Never returns if there are no partitions. This is cancel safe.
+    ///
+    /// # Errors
+    /// Fails if a partition cannot be read. After a [transient](Client::is_transient) error, the
+    /// consumer can be polled again. After `OFFSET_OUT_OF_RANGE`, it must be replaced.
+    pub async fn poll(&mut self) -> Result<Vec<Fetched>> {
+        let unlocated = self.locate().await;
+        if let Some((id, _)) = self.client.state().topics.get(&self.topic.name) {
+            self.topic.check_id(*id)?;
+        }
+        self.start_fetches();
+        let (leader, partitions, response) = match (self.fetches.join_next().await, &unlocated) {
+            (Some(Ok(completion)), _) => completion,
+            (Some(Err(error)), _) => return Err(ClientError::Invalid(error.to_string())),
+            (None, Some(error)) => {
+                sleep(MAX_BACKOFF).await;
+                return Err(error.clone());
+            }
+            (None, None) => return std::future::pending().await,
+        };
+        self.in_flight.remove(&leader);
+        let mut fetched = Vec::new();
+        let mut error = response.as_ref().err().cloned();
+        for result in response.into_iter().flat_map(Results::into_values) {
+            match result {
+                Ok(data) if data.batches.is_empty() => {}
+                Ok(data) => fetched.push(data),
+                Err(new) if error.as_ref().is_none_or(ClientError::may_be_misrouted) => {
+                    error = Some(new);
+                }
+                Err(_) => {}
+            }
+        }
+        self.has_failed = error.is_some();
+        if let Some(error) = error {
+            for partition in &partitions {
+                partition.forget(&mut self.client.state());
+            }
+            // A leader change needs no report, and metadata tells whether a topic was deleted.
+            let is_routine = matches!(
+                error.code(),
+                Some(NotLeaderOrFollower | UnknownTopicId | UnknownTopicOrPartition)
+            );
+            if !is_routine && (fetched.is_empty() || !error.is_retriable()) {
+                return Err(error);
+            }
+        }
+        if let Some(error) = unlocated.filter(|_| fetched.is_empty()) {
+            return Err(error);
+        }
+        self.positions.extend(fetched.iter().map(|it| (it.partition.clone(), it.next_offset())));
+        self.start_fetches();
+        Ok(fetched)
+    }
+
+    /// Looks up the leaders that are not cached. Returns the error of a partition that has none.
+    async fn locate(&self) -> Option<ClientError> {
+        let partitions = self.positions.keys().cloned().collect();
+        TopicPartition::locate(&self.client, partitions).await.into_values().find_map(Result::err)
+    }
+
+    /// Starts a fetch at each cached leader that has none in flight.
+    fn start_fetches(&mut self) {
+        let busy: BTreeSet<_> = self.in_flight.values().flatten().collect();
+        let mut by_leader = BTreeMap::<_, Vec<_>>::new();
+        for (partition, offset) in self.positions.iter().filter(|(it, _)| !busy.contains(it)) {
+            let leader = self.client.state().leader(partition);
+            if let Some(leader) = leader.filter(|leader| !self.in_flight.contains_key(leader)) {
+                by_leader.entry(leader).or_default().push((partition.clone(), *offset));
+            }
+        }
+        for (leader, mut offsets) in by_leader {
+            // The first partitions can fill the response, so take turns.
+            let first = fastrand::usize(..offsets.len());
+            offsets.rotate_left(first);
+            let partitions: Vec<_> = offsets.iter().map(|(it, _)| it.clone()).collect();
+            self.in_flight.insert(leader.clone(), partitions.clone());
+            let client = self.client.clone();
+            let isolation = self.isolation;
+            let has_failed = self.has_failed;
+            let ids = TopicIds::from([(self.topic.name.clone(), self.topic.id)]);
+            self.fetches.spawn(async move {
+                if has_failed {
+                    sleep(MAX_BACKOFF / 5).await;
+                }
+                let max_wait = MAX_WAIT.min(client.0.request_timeout / 2);
+                let response = client
+                    .fetch_from(&leader, &offsets, &ids, isolation, max_wait, Duration::MAX)
+                    .await;
+                (leader, partitions, response)
+            });
+        }
+    }
+}

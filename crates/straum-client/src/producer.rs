@@ -1,0 +1,217 @@
+//! An idempotent producer for one topic (KIP-98). A retry cannot duplicate or reorder records.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use bytes::Bytes;
+use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
+use kafka_protocol::messages::{InitProducerIdRequest, ProduceRequest};
+use straum_engine::{ProducerSequence, system};
+use straum_protocol::batch::{BatchHeader, EMPTY_HEADER, encode_producer_batch};
+use straum_protocol::convert::lossless_cast;
+use straum_protocol::partitioner::partition_for_key;
+use straum_protocol::record_content::{RecordHeader, encode_content};
+use straum_protocol::records::put_record;
+
+use super::connection::Endpoint;
+use super::error::{ClientError, Result, Subject, check};
+use super::groups::Offsets;
+use super::topics::Topic;
+use super::{Client, Results, TopicPartition, by_topic};
+
+/// The initial size limit of a batch's records, in bytes. It is halved if a topic rejects a batch.
+const MAX_BATCH_BYTES: usize = 512 * 1024;
+
+/// The `acks` setting that waits for all in-sync replicas.
+const ACKS_ALL: i16 = -1;
+
+/// Sequence numbers wrap at 2³¹.
+const SEQUENCE_MASK: u32 = i32::MAX.unsigned_abs();
+
+/// A record to produce.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct NewRecord<'a> {
+    /// The key, or `None` for no key.
+    pub key: Option<&'a [u8]>,
+    /// The value, or `None` for a tombstone.
+    pub value: Option<&'a [u8]>,
+    /// The headers.
+    pub headers: &'a [RecordHeader<'a>],
+}
+
+/// The records of a partition that have not been acknowledged.
+#[derive(Debug, Default)]
+struct Queue {
+    /// The encoded key, value and headers of each record.
+    records: VecDeque<Vec<u8>>,
+    first_sequence: u32,
+}
+
+/// A producer that buffers records until it is flushed.
+#[derive(Debug)]
+pub struct Producer {
+    client: Client,
+    /// The partitions that records may go to.
+    partitions: Vec<TopicPartition>,
+    /// The producer id and epoch.
+    identity: (u64, u16),
+    queues: BTreeMap<TopicPartition, Queue>,
+    /// The index in `partitions` for records without a key, and the bytes that have gone there. It
+    /// advances after each [`MAX_BATCH_BYTES`] (KIP-794), so a few records stay in order.
+    sticky: (usize, usize),
+    max_batch_bytes: usize,
+    acknowledged: u64,
+}
+
+#[expect(clippy::missing_errors_doc, reason = "`Client` documents them")]
+impl Producer {
+    /// Creates a producer for one partition of a topic. For `None`, it chooses partitions by key,
+    /// as Kafka's Java producer does.
+    pub async fn new(client: &Client, topic: &Topic, partition: Option<i32>) -> Result<Self> {
+        let partitions = topic.select_partitions(partition)?;
+        let request = &InitProducerIdRequest::default().with_transactional_id(None);
+        let identity = client.retry(|| async move {
+            let response = client.send_once(request).await?;
+            // The broker checks for the `Write` permission on any topic.
+            if response.error_code == ResponseError::ClusterAuthorizationFailed.code() {
+                return Err(
+                    Subject::topic(&topic.name).error(ResponseError::TopicAuthorizationFailed)
+                );
+            }
+            check(response.error_code, None, || Subject::new("producer id"))?;
+            Ok((response.producer_id.cast_unsigned(), response.producer_epoch.cast_unsigned()))
+        });
+        Ok(Self {
+            identity: identity.await?,
+            client: client.clone(),
+            sticky: (fastrand::usize(..partitions.len().max(1)), 0),
+            partitions,
+            queues: BTreeMap::new(),
+            max_batch_bytes: MAX_BATCH_BYTES,
+            acknowledged: 0,
+        })
+    }
+
+    /// Returns the number of records that the broker has acknowledged.
+    pub fn acknowledged(&self) -> u64 {
+        self.acknowledged
+    }
+
+    /// Buffers a record.
+    pub fn push(&mut self, NewRecord { key, value, headers }: NewRecord<'_>) {
+        let content = encode_content(key, value, headers);
+        let index = if let Some(key) = key {
+            partition_for_key(key, lossless_cast(self.partitions.len())) as usize
+        } else {
+            let (index, bytes) = &mut self.sticky;
+            if *bytes >= MAX_BATCH_BYTES {
+                *index = (*index + 1) % self.partitions.len().max(1);
+                *bytes = 0;
+            }
+            *bytes += content.len();
+            *index
+        };
+        let partition = &self.partitions[index];
+        match self.queues.get_mut(partition) {
+            Some(queue) => queue.records.push_back(content),
+            None => self.queues.entry(partition.clone()).or_default().records.push_back(content),
+        }
+    }
+
+    /// Sends the buffered records and waits until they are durable. Returns the offset of the last
+    /// record in each partition. The producer must not be used after an error.
+    pub async fn flush(&mut self) -> Result<Offsets> {
+        let mut last_offsets = Offsets::new();
+        loop {
+            let mut batches = BTreeMap::new();
+            for (partition, queue) in self.queues.iter().filter(|(_, it)| !it.records.is_empty()) {
+                batches.insert(partition.clone(), self.encode_batch(queue)?);
+            }
+            if batches.is_empty() {
+                return Ok(last_offsets);
+            }
+            let partitions: Vec<_> = batches.keys().cloned().collect();
+            let send =
+                |leader, partitions| send_batches(&self.client, leader, partitions, &batches);
+            let results = self.client.route(partitions, send).await;
+            let mut first_error = None;
+            for ((partition, result), (count, batch)) in results.into_iter().zip(batches.values()) {
+                match result {
+                    Ok(base_offset) => {
+                        let queue = self.queues.entry(partition.clone()).or_default();
+                        queue.records.drain(..*count as usize);
+                        queue.first_sequence = (queue.first_sequence + count) & SEQUENCE_MASK;
+                        self.acknowledged += u64::from(*count);
+                        last_offsets
+                            .insert(partition, base_offset.saturating_add(i64::from(*count) - 1));
+                    }
+                    Err(error)
+                        if *count > 1 && error.code() == Some(ResponseError::MessageTooLarge) =>
+                    {
+                        self.max_batch_bytes = self.max_batch_bytes.min(batch.len()) / 2;
+                    }
+                    Err(error) => first_error = first_error.or(Some(error)),
+                }
+            }
+            first_error.map_or(Ok(()), Err)?;
+        }
+    }
+
+    /// Encodes the first records of a queue, at least one. Returns their number and the batch.
+    fn encode_batch(&self, queue: &Queue) -> Result<(u32, Bytes)> {
+        let mut count = 0;
+        let mut records = Vec::new();
+        for content in &queue.records {
+            if count > 0 && records.len() + content.len() > self.max_batch_bytes {
+                break;
+            }
+            put_record(0, count, content, &mut records);
+            count += 1;
+        }
+        let (id, epoch) = self.identity;
+        let now_ms = system::now().time_ms.cast_signed();
+        let header =
+            BatchHeader { count, base_time_ms: now_ms, max_time_ms: now_ms, ..EMPTY_HEADER };
+        let producer = ProducerSequence { id, epoch, first_sequence: queue.first_sequence };
+        let batch = encode_producer_batch(&header, producer, &records)
+            .map_err(|_| ClientError::Invalid("a record exceeds 2 GiB".into()))?;
+        Ok((count, batch.into()))
+    }
+}
+
+/// Sends the batches of some partitions to their leader, and returns their base offsets.
+async fn send_batches(
+    client: &Client,
+    leader: Endpoint,
+    partitions: Vec<TopicPartition>,
+    batches: &BTreeMap<TopicPartition, (u32, Bytes)>,
+) -> Result<Results<TopicPartition, i64>> {
+    let entries = partitions.iter().map(|it| {
+        let batch = batches.get(it).map(|(_, batch)| batch.clone());
+        (it, PartitionProduceData::default().with_index(it.partition).with_records(batch))
+    });
+    let topics = by_topic(entries).map(|(name, entries)| {
+        TopicProduceData::default().with_name(name).with_partition_data(entries)
+    });
+    let request = ProduceRequest::default()
+        .with_acks(ACKS_ALL)
+        .with_timeout_ms(client.broker_timeout_ms())
+        .with_topic_data(topics.collect());
+    let mut results = Results::new();
+    let response = client.send_to(&leader, &request).await?;
+    if response.throttle_time_ms > 0 {
+        client.throttle(Duration::from_millis(response.throttle_time_ms.unsigned_abs().into()));
+    }
+    for topic in response.responses {
+        for result in topic.partition_responses {
+            let first_record = result.record_errors.first();
+            let message = first_record.and_then(|it| it.batch_index_error_message.as_ref());
+            let message = message.or(result.error_message.as_ref());
+            let checked = check(result.error_code, message, || Subject::topic(&topic.name));
+            let partition = TopicPartition::new(&topic.name, result.index);
+            results.insert(partition, checked.map(|()| result.base_offset));
+        }
+    }
+    Ok(results)
+}

@@ -1,0 +1,137 @@
+//! The API of the cluster's health: brokers, disk usage, open transactions, and whether the
+//! advertised addresses are reachable.
+
+use std::io;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+use straum_broker::api::cluster::delegation::{Report, ReportQuery};
+use straum_broker::metadata::acls::Resource;
+use straum_broker::net::listener::is_loopback;
+use straum_client::cluster::{BrokerInfo, OpenTransaction};
+use straum_client::error::ClientError;
+use straum_engine::system;
+use straum_protocol::acl::Operation;
+use tokio::net::{TcpStream, lookup_host};
+use tokio::time::timeout;
+
+use crate::caller::Caller;
+use crate::error::{Result, Unknowns};
+use crate::listeners::ListenerInfo;
+
+/// The time after which an advertised address counts as unreachable.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The maximum number of open transactions in a response, and of partitions for each.
+const MAX_TRANSACTIONS: usize = 100;
+const MAX_TRANSACTION_PARTITIONS: usize = 20;
+
+/// Describes the cluster, omitting anything that the user is not authorized to see.
+pub(super) async fn describe_cluster(caller: &Caller) -> Result {
+    let server = caller.server();
+    let query = ReportQuery::default();
+    let Some(image) = server.broker.fresh_image() else {
+        // A stale broker serves no requests, but its warnings may explain why.
+        let mut warnings = Report::new(server, &caller.connector.identity, &query).warnings;
+        warnings.retain(|warning| !warning.is_audit_event()); // The user may have been deleted since.
+        return Ok(json!({ "is_stale": true, "warnings": warnings }));
+    };
+    let reports = caller.reports(&query).await?;
+    let brokers =
+        reports.iter().map(|(broker, report)| describe_broker(caller, broker, report.as_ref()));
+    let brokers = join_all(brokers.collect::<Vec<_>>()).await;
+    let mut unknowns = Unknowns::default();
+    let (transaction_count, transactions) = list_open_transactions(caller, &mut unknowns).await?;
+    let described = transactions.iter().map(|transaction| {
+        let mut described = json!(transaction);
+        // JavaScript's numbers have only 53 bits.
+        described["producer_id"] = transaction.producer_id.to_string().into();
+        described
+    });
+    Ok(json!({
+        "id": image.cluster_id(),
+        "now_ms": system::now().time_ms,
+        "brokers": brokers,
+        "recent_broker_count": server.activity.recent_broker_count(),
+        "transaction_count": transaction_count,
+        "transactions": described.collect::<Vec<_>>(),
+        "unknowns": unknowns,
+    }))
+}
+
+async fn describe_broker(
+    caller: &Caller,
+    broker: &BrokerInfo,
+    report: std::result::Result<&Report, &ClientError>,
+) -> Value {
+    let mut disk = None;
+    if report.is_ok() && caller.may(Operation::Describe, Resource::Cluster) {
+        disk = caller.client.describe_log_dirs(broker).await.ok().and_then(|mut dirs| dirs.pop());
+    }
+    json!({
+        "id": broker.id,
+        "address": broker.address,
+        "rack": broker.rack,
+        "is_local": broker.id == caller.connector.own_id,
+        "error": report.err().map(ToString::to_string),
+        "version": report.ok().map(|report| &report.version),
+        "write_failure": report.ok().map(|report| &report.write_failure),
+        "warnings": report.map_or(&[][..], |report| &report.warnings),
+        "disk": disk,
+    })
+}
+
+/// Returns the number of open transactions, and the oldest of them in order.
+async fn list_open_transactions(
+    caller: &Caller,
+    unknowns: &mut Unknowns,
+) -> Result<(usize, Vec<OpenTransaction>)> {
+    let by_broker =
+        caller.client.list_open_transactions(MAX_TRANSACTIONS, MAX_TRANSACTION_PARTITIONS).await?;
+    let mut total = 0;
+    let mut oldest = Vec::new();
+    for (count, open) in by_broker.into_values().filter_map(|open| unknowns.check(open)) {
+        total += count;
+        oldest.extend(open);
+    }
+    oldest.sort_by_key(|transaction| transaction.start_time_ms);
+    oldest.truncate(MAX_TRANSACTIONS);
+    Ok((total, oldest))
+}
+
+/// Describes each listener, including its advertised address and whether this host can reach it.
+pub(super) async fn describe_listeners(listeners: &[ListenerInfo]) -> Value {
+    let mut described = Vec::new();
+    for info in listeners {
+        let addresses: Vec<_> = info.addresses.iter().map(ToString::to_string).collect();
+        let advertised = info.listener.advertised.as_ref();
+        let (failure, is_local) = match advertised {
+            Some(advertised) => probe_address(advertised).await,
+            None => (None, false),
+        };
+        described.push(json!({
+            "protocol": info.listener.protocol.name(),
+            "addresses": addresses,
+            "accepts_remote": info.accepts_remote_clients(),
+            "advertised": advertised.map(|(host, port)| format!("{host}:{port}")),
+            "advertised_is_local": is_local,
+            "error": failure.map(|error| error.to_string()),
+        }));
+    }
+    described.into()
+}
+
+/// Connects to an advertised address. Returns the connection error, if any, and whether the address
+/// resolves only to loopback addresses.
+async fn probe_address((host, port): &(String, u16)) -> (Option<io::Error>, bool) {
+    let connected = async {
+        let resolved: Vec<_> = lookup_host((&**host, *port)).await?.collect();
+        let is_local = resolved.iter().all(|address| is_loopback(address.ip()));
+        TcpStream::connect(&*resolved).await.map(|_| is_local)
+    };
+    match timeout(CONNECT_TIMEOUT, connected).await.map_err(io::Error::from).flatten() {
+        Ok(is_local) => (None, is_local),
+        Err(error) => (Some(error), false),
+    }
+}

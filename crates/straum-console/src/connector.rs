@@ -1,0 +1,179 @@
+//! Connects a console user to the brokers: in-process to this one, and by delegation to the others.
+//!
+//! Either way the user is an ordinary client, with the same ACLs and limits. A connection lasts for
+//! one API call.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use straum_broker::api::cluster::delegation::{Delegation, REJECTION, Report, ReportQuery};
+use straum_broker::api::server::ServerState;
+use straum_broker::api::session::Session;
+use straum_broker::cluster::{handshake, peer_connections};
+use straum_broker::metadata::clients::Client;
+use straum_broker::net::connection;
+use straum_client::connection::{Connection, Connector, Endpoint, Stream, describe_io_error};
+use straum_client::error::{ClientError, Result};
+use tokio::io::{AsyncReadExt, duplex, join, split};
+use tokio::time::{Instant, sleep, timeout};
+
+pub(super) const CLIENT_ID: &str = "console";
+
+/// The buffer of an in-process connection, in bytes.
+const BUFFER_BYTES: usize = 64 * 1024;
+
+/// The time in which another broker must accept a delegation.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// For how long a broker that has not done so is taken to be down, without another attempt.
+const OUTAGE_DURATION: Duration = Duration::from_secs(3);
+
+/// The pause before another attempt, while two brokers disagree on a secret that has just changed.
+const SECRET_BACKOFF: Duration = Duration::from_millis(100);
+
+/// The recent timeouts, and their times, by node id.
+#[derive(Debug, Default)]
+pub(super) struct Outages(Mutex<HashMap<i32, (Instant, ClientError)>>);
+
+impl Outages {
+    fn current(&self) -> MutexGuard<'_, HashMap<i32, (Instant, ClientError)>> {
+        let mut outages = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        outages.retain(|_, (failed_at, _)| failed_at.elapsed() < OUTAGE_DURATION);
+        outages
+    }
+}
+
+/// Opens connections in the name of one user.
+#[derive(Clone, Debug)]
+pub(super) struct UserConnector {
+    pub(super) server: Arc<ServerState>,
+    pub(super) outages: Arc<Outages>,
+    /// This broker's node id.
+    pub(super) own_id: i32,
+    pub(super) identity: Client,
+    /// The id of a signed-in user, whose requests are rejected once it has been deleted.
+    pub(super) user_id: Option<u64>,
+}
+
+impl UserConnector {
+    /// Returns a broker's report.
+    pub(super) async fn report(&self, broker: &Endpoint, query: &ReportQuery) -> Result<Report> {
+        let Some(id) = self.peer_id(broker) else {
+            return Ok(Report::new(&self.server, &self.identity, query));
+        };
+        let (_, response) = self.delegate(id, broker, Some(query.clone())).await?;
+        serde_json::from_slice(&response).map_err(|error| {
+            ClientError::Invalid(format!("broker {id} sent a bad report: {error}"))
+        })
+    }
+
+    /// Returns a broker's node id, unless it is this broker.
+    fn peer_id(&self, broker: &Endpoint) -> Option<i32> {
+        broker.id.filter(|id| *id != self.own_id)
+    }
+
+    fn connect_in_process(&self) -> Box<dyn Stream> {
+        let (requests, input) = duplex(BUFFER_BYTES);
+        let (responses, far) = duplex(BUFFER_BYTES);
+        let server = Arc::clone(&self.server);
+        let client = self.identity.clone();
+        let session = Session { console_user_id: self.user_id, ..Session::new(client) };
+        // No limit counts this connection, so it must end with its call, even if it is not reading.
+        let (mut closed, output) = split(far);
+        tokio::spawn(async move {
+            tokio::select! {
+                _ = connection::serve(&server, (input, output), session) => {}
+                _ = closed.read_u8() => {}
+            }
+        });
+        Box::new(join(responses, requests))
+    }
+
+    /// Returns a delegated connection to another broker, and its response to the delegation.
+    async fn delegate(
+        &self,
+        id: i32,
+        broker: &Endpoint,
+        report: Option<ReportQuery>,
+    ) -> Result<(Box<dyn Stream>, Vec<u8>)> {
+        if let Some((_, error)) = self.outages.current().get(&id) {
+            return Err(error.clone());
+        }
+        let attempt = timeout(CONNECT_TIMEOUT, self.delegate_with_newest_secret(id, report)).await;
+        let (stream, response) = attempt.map_err(io::Error::from).flatten().map_err(|cause| {
+            let address = &broker.address;
+            let reason = describe_io_error(&cause, CONNECT_TIMEOUT);
+            let error =
+                ClientError::Down(format!("broker {id} at {address} does not respond: {reason}"));
+            // Other failures are quick to repeat, and may be particular to this user's request.
+            if cause.kind() == io::ErrorKind::TimedOut {
+                self.outages.current().insert(id, (Instant::now(), error.clone()));
+            }
+            error
+        })?;
+        if response == REJECTION.as_bytes() {
+            return Err(ClientError::Down(format!(
+                "broker {id} does not serve you through this console, because the two brokers \
+                 differ in --super-user or --allow-everyone-if-no-acl-found"
+            )));
+        }
+        Ok((stream, response))
+    }
+
+    async fn delegate_with_newest_secret(
+        &self,
+        id: i32,
+        report: Option<ReportQuery>,
+    ) -> io::Result<(Box<dyn Stream>, Vec<u8>)> {
+        loop {
+            match self.try_delegate(id, report.clone()).await {
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
+                result => return result,
+            }
+            sleep(SECRET_BACKOFF).await;
+            self.server.broker.read_barrier().await.map_err(io::Error::other)?;
+        }
+    }
+
+    async fn try_delegate(
+        &self,
+        id: i32,
+        report: Option<ReportQuery>,
+    ) -> io::Result<(Box<dyn Stream>, Vec<u8>)> {
+        let route = self.server.broker.read_local(move |broker| {
+            let peer = broker.membership()?.peer_with_node_id(id)?;
+            Some((broker.instance_id(), peer, handshake::read_secret(broker.engine())?))
+        });
+        let route = route.await.map_err(io::Error::other)?;
+        let (own_id, peer, secret) =
+            route.ok_or_else(|| io::Error::other("it has left the cluster"))?;
+        let message = Delegation::encode(
+            &self.identity,
+            self.user_id,
+            self.server.broker.image().acls(),
+            report,
+        );
+        let mut stream = peer_connections::connect(own_id, &peer, &secret, &message).await?.0;
+        let response = peer_connections::read_response(&mut stream).await?;
+        Ok((Box::new(stream), response))
+    }
+}
+
+impl Connector for UserConnector {
+    fn connect<'a>(
+        &'a self,
+        endpoint: &'a Endpoint,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Connection>> {
+        Box::pin(async move {
+            let stream = match self.peer_id(endpoint) {
+                Some(id) => self.delegate(id, endpoint, None).await?.0,
+                None => self.connect_in_process(),
+            };
+            Connection::open(stream, endpoint, CLIENT_ID, timeout, "").await
+        })
+    }
+}

@@ -1,0 +1,121 @@
+//! The in-flight records of a share group, and what keeps it from making progress. Kafka's protocol
+//! cannot ask for these, but every broker has them.
+
+use serde::Serialize;
+use straum_broker::background::share_groups::dead_letter_topic;
+use straum_broker::broker::Broker;
+use straum_broker::metadata::acls::Resource;
+use straum_client::TopicPartition;
+use straum_client::groups::Group;
+use straum_engine::{RecordState, ShareRun};
+use straum_protocol::acl::Operation;
+
+use crate::caller::Caller;
+
+/// The number of partitions with in-flight records that are checked, and of their runs.
+const MAX_CHECKED_PARTITIONS: usize = 2_000;
+const MAX_CHECKED_RUNS: usize = 100_000;
+
+/// The number of ranges that are shown, in one partition and in all.
+const MAX_PARTITION_RANGES: usize = 20;
+const MAX_RANGES: usize = 200;
+
+/// Consecutive in-flight records that have the same state.
+#[derive(Serialize)]
+pub(super) struct InFlightRange {
+    #[serde(flatten)]
+    partition: TopicPartition,
+    first_offset: u64,
+    last_offset: u64,
+    state: &'static str,
+    delivery_count: u16,
+    /// The member that holds the records.
+    member_id: Option<String>,
+}
+
+impl InFlightRange {
+    fn new(partition: &TopicPartition, run: &ShareRun) -> Self {
+        let (state, member_id) = match &run.state {
+            RecordState::Acquired(lock) => ("acquired", Some(lock.member.to_string())),
+            RecordState::Available => ("available", None),
+            RecordState::Archiving { .. } => ("archiving", None),
+        };
+        Self {
+            partition: partition.clone(),
+            first_offset: run.offsets.start,
+            last_offset: run.offsets.end - 1,
+            state,
+            delivery_count: run.delivery_count,
+            member_id,
+        }
+    }
+}
+
+/// The state of a share group, in the topics that the user may describe.
+#[derive(Default, Serialize)]
+pub(super) struct ShareStatus {
+    /// The number of in-flight records.
+    in_flight: u64,
+    /// The number of partitions that have reached the in-flight limit.
+    full_count: usize,
+    /// The number of records that will be skipped without a dead letter if they fail once more.
+    endangered_count: u64,
+    /// The reason why the dead-letter topic cannot be written.
+    dead_letter_problem: Option<String>,
+    /// Whether there are more in-flight records than `ranges` has.
+    has_more_ranges: bool,
+    /// The first ranges of each partition. Only the group's own page shows them.
+    #[serde(skip)]
+    pub(super) ranges: Vec<InFlightRange>,
+}
+
+impl ShareStatus {
+    /// Reads the status of a group that the user has described. Returns `None` for a consumer
+    /// group, or if the broker has stopped.
+    pub(super) async fn read(caller: &Caller, group: &Group) -> Option<Self> {
+        let id = group.is_share().then(|| group.id.clone())?;
+        let visible: Vec<_> = group.partitions.iter().map(|it| it.partition.clone()).collect();
+        let broker = &caller.server().broker;
+        let read = broker.read_local(move |broker| Self::of(broker, &id, &visible));
+        let mut status = read.await.ok()?;
+        status.ranges.sort_by(|a, b| a.partition.cmp(&b.partition));
+        if !caller.may(Operation::DescribeConfigs, Resource::Group(&group.id)) {
+            let vague = "the dead-letter topic cannot be used";
+            status.dead_letter_problem = status.dead_letter_problem.map(|_| vague.to_owned());
+        }
+        Some(status)
+    }
+
+    /// `visible` is sorted.
+    fn of(broker: &Broker, id: &str, visible: &[TopicPartition]) -> Self {
+        let image = broker.image();
+        let mut unchecked_runs = MAX_CHECKED_RUNS;
+        let settings = image.group_settings(id).share;
+        let dead_letter_problem =
+            dead_letter_topic(image, &settings).err().map(|it| it.to_string());
+        let mut status = Self { dead_letter_problem, ..Self::default() };
+        let is_endangered = |run: &&ShareRun| {
+            settings.dead_letter_topic.is_none() && run.delivery_count >= settings.delivery_limit
+        };
+        let active = broker.engine().active_share_partitions_from(id, "");
+        let active = active.take_while(|(group, ..)| *group == id).take(MAX_CHECKED_PARTITIONS);
+        for (_, log, share) in active {
+            let Some((topic, index)) = image.partition_for_log(log) else { continue };
+            let partition = TopicPartition::new(&topic.name, index);
+            if visible.binary_search(&partition).is_err() {
+                continue;
+            }
+            status.in_flight += share.in_flight_count();
+            status.full_count +=
+                usize::from(share.in_flight_count() >= settings.max_in_flight.into());
+            let endangered = share.runs().take(unchecked_runs).filter(is_endangered);
+            status.endangered_count += endangered.map(ShareRun::count).sum::<u64>();
+            unchecked_runs = unchecked_runs.saturating_sub(share.run_count());
+            let shown = MAX_PARTITION_RANGES.min(MAX_RANGES - status.ranges.len());
+            let ranges = share.runs().take(shown).map(|run| InFlightRange::new(&partition, run));
+            status.ranges.extend(ranges);
+            status.has_more_ranges |= share.run_count() > shown;
+        }
+        status
+    }
+}

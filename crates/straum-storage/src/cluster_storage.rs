@@ -1,0 +1,387 @@
+//! Opens the storage that `--store` and `--journal` name, after checking that both belong together.
+
+use std::fmt;
+use std::path::Path;
+use std::sync::Arc;
+
+use object_store::PutMode;
+use straum_engine::Position;
+use straum_engine::replica::{JournalProfile, ObjectLocation};
+use tokio::runtime::Handle;
+
+use super::cache::{BlockCache, DATABASE_CACHE_BYTES};
+use super::journal_store::JournalStore;
+use super::location::{self, JOURNAL_MARKER, LocationError};
+use super::postgres::config::{ConfigError, PostgresConfig};
+use super::postgres::connection::{Database, PostgresError};
+use super::postgres::journal::PostgresJournal;
+use super::postgres::objects::PostgresObjects;
+use super::postgres::schema::ClusterRow;
+use super::probe::ProbeError;
+use super::ring::Ring;
+use super::{Store, StoreOpenError};
+use crate::metrics::StorageMetrics;
+
+/// Where a cluster is stored. It is displayed without secrets.
+#[derive(Clone, Debug)]
+pub enum StorageUrls {
+    /// Everything is in the bucket with this URL.
+    Bucket(String),
+    /// The journal is in a database, and the objects are in the bucket with this URL.
+    DatabaseAndBucket(PostgresConfig, String),
+    /// Everything is in a database.
+    Database(PostgresConfig),
+}
+
+/// The reason why storage URLs are invalid. It quotes nothing that may be a secret.
+#[derive(Debug, thiserror::Error)]
+pub enum UrlError {
+    /// A bucket's URL has parts that the storage clients would silently ignore.
+    #[error(
+        "an object storage URL must not contain a password, '?' or '#'. Pass credentials in the \
+         environment, and percent-encode those characters in a path. A PostgreSQL URL starts with \
+         postgres://"
+    )]
+    Unsafe,
+    /// A PostgreSQL URL, or a `PG*` variable, is invalid.
+    #[error("invalid PostgreSQL URL: {0}")]
+    Postgres(#[from] ConfigError),
+    /// The journal is not in PostgreSQL, or the objects are.
+    #[error(
+        "a separate journal needs a postgres:// URL, and an object storage URL for everything \
+         else. To keep everything in PostgreSQL, give only its URL"
+    )]
+    Combination,
+}
+
+impl StorageUrls {
+    /// Parses the values of `--store` and `--journal`.
+    ///
+    /// # Errors
+    /// Fails if one is invalid, or they cannot be combined.
+    pub fn parse(store: &str, journal: Option<&str>) -> Result<Self, UrlError> {
+        match (PostgresConfig::parse(store)?, journal) {
+            (Some(database), None) => return Ok(Self::Database(database)),
+            (Some(_), Some(_)) => return Err(UrlError::Combination),
+            (None, _) => {}
+        }
+        // This works on the text, because a password with a slash makes a URL unparsable.
+        let rest = store.split_once("://").map_or(store, |(_, rest)| rest);
+        let has_password = !rest.starts_with('/')
+            && rest.rsplit_once('@').is_some_and(|(userinfo, _)| userinfo.contains(':'));
+        if has_password || store.contains(['?', '#']) || store.contains("password=") {
+            return Err(UrlError::Unsafe);
+        }
+        let Some(journal) = journal else { return Ok(Self::Bucket(store.into())) };
+        let database = PostgresConfig::parse(journal)?.filter(|_| !is_memory_url(store));
+        Ok(Self::DatabaseAndBucket(database.ok_or(UrlError::Combination)?, store.into()))
+    }
+}
+
+impl fmt::Display for StorageUrls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Bucket(url) => f.write_str(url),
+            Self::DatabaseAndBucket(database, url) => write!(f, "{url} --journal {database}"),
+            Self::Database(database) => database.fmt(f),
+        }
+    }
+}
+
+/// Returns whether a URL names storage that lasts only as long as the process.
+pub fn is_memory_url(url: &str) -> bool {
+    url::Url::parse(url).is_ok_and(|url| url.scheme() == "memory")
+}
+
+/// The reason why a cluster's storage cannot be opened.
+#[derive(Debug, thiserror::Error)]
+pub enum StorageOpenError {
+    /// The bucket's URL or its environment is invalid.
+    #[error(transparent)]
+    Bucket(#[from] StoreOpenError),
+    /// The storage does not hold what was expected.
+    #[error(transparent)]
+    Location(#[from] LocationError),
+    /// The bucket is unsuitable.
+    #[error(transparent)]
+    Probe(#[from] ProbeError),
+    /// The database is unavailable or unsuitable.
+    #[error(transparent)]
+    Postgres(#[from] PostgresError),
+    /// The disk cache cannot be created.
+    #[error("cannot use the cache directory: {0}")]
+    Cache(std::io::Error),
+}
+
+impl From<object_store::Error> for StorageOpenError {
+    fn from(error: object_store::Error) -> Self {
+        Self::Location(error.into())
+    }
+}
+
+impl StorageOpenError {
+    /// Returns whether a request failed that may succeed later.
+    pub fn is_unreachable(&self) -> bool {
+        match self {
+            Self::Location(LocationError::Failed(_)) | Self::Probe(ProbeError::Failed(_)) => true,
+            Self::Postgres(error) => error.is_transient(),
+            _ => false,
+        }
+    }
+}
+
+/// What to do with storage that holds no cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IfEmpty {
+    /// Fail with [`LocationError::NoCluster`], and change nothing.
+    Fail,
+    /// Prepare it for one.
+    Create,
+}
+
+/// The journal entries and the objects of a cluster.
+#[derive(Clone, Debug)]
+pub struct ClusterStorage {
+    /// The kinds of storage that hold them.
+    pub profile: JournalProfile,
+    /// The latest entries.
+    pub journal: Arc<dyn JournalStore>,
+    /// The data objects and segments.
+    pub objects: Arc<Store>,
+    /// The database, if there is one, and the id of its journal.
+    pub database: Option<(Arc<Database>, String)>,
+}
+
+impl ClusterStorage {
+    /// Uses a bucket for both entries and objects.
+    pub fn in_bucket(store: Store) -> Self {
+        let objects = Arc::new(store);
+        let journal = Arc::new(Ring::new(Arc::clone(&objects)));
+        Self { profile: JournalProfile::Bucket, journal, objects, database: None }
+    }
+
+    /// Opens the storage at `urls`. `cache` is the directory and the size in bytes of a disk cache.
+    ///
+    /// # Errors
+    /// Fails if the storage is unreachable or unsuitable, or its parts do not belong together.
+    pub async fn open(
+        urls: &StorageUrls,
+        if_empty: IfEmpty,
+        cache: Option<(&Path, u64)>,
+        metrics: &StorageMetrics,
+    ) -> Result<Self, StorageOpenError> {
+        let share = |mut store: Store| {
+            if let Some((dir, bytes)) = cache {
+                store.enable_disk_cache(dir, bytes).map_err(StorageOpenError::Cache)?;
+            }
+            Ok::<_, StorageOpenError>(Arc::new(store))
+        };
+        let (profile, database, objects, row) = match urls {
+            StorageUrls::Bucket(url) => {
+                let objects = share(open_bucket(url, if_empty, metrics).await?)?;
+                return Self::open_ring(objects, if_empty).await;
+            }
+            StorageUrls::DatabaseAndBucket(config, url) => {
+                let database = Database::new(config, metrics)?;
+                database.read_cluster().await?; // An unusable database leaves no directory behind.
+                let store = open_bucket(url, if_empty, metrics).await?;
+                let objects = share(Store { uses_conditional_puts: false, ..store })?;
+                let row = bind_bucket(&database, &objects, url, if_empty).await?;
+                (JournalProfile::DatabaseAndBucket, database, objects, row)
+            }
+            StorageUrls::Database(config) => {
+                let database = Database::new(config, metrics)?;
+                let inner = Arc::new(PostgresObjects::new(&database));
+                let store = Store::new(inner, "".into(), None, Handle::current());
+                let cache = BlockCache::new(DATABASE_CACHE_BYTES);
+                let objects = share(Store { uses_conditional_puts: false, cache, ..store })?;
+                let row = match database.read_cluster().await? {
+                    Some(row) => row,
+                    None if if_empty == IfEmpty::Create => database.create_cluster(None).await?,
+                    None => return Err(LocationError::NoCluster.into()),
+                };
+                if let Some(url) = row.bucket {
+                    return Err(LocationError::OtherBucket(url).into());
+                }
+                (JournalProfile::Database, database, objects, row)
+            }
+        };
+        if if_empty == IfEmpty::Fail && !row.has_entries && !objects.has_any("segment").await? {
+            return Err(LocationError::NoCluster.into());
+        }
+        let journal = Arc::new(PostgresJournal::new(&database, &row));
+        Ok(Self { profile, journal, objects, database: Some((database, row.id)) })
+    }
+
+    async fn open_ring(objects: Arc<Store>, if_empty: IfEmpty) -> Result<Self, StorageOpenError> {
+        let ring = Ring::new(Arc::clone(&objects));
+        let (marker, format) = tokio::join!(objects.read_journal_marker(), ring.check_format());
+        if marker?.is_some() {
+            return Err(LocationError::JournalRequired.into());
+        }
+        format?;
+        if if_empty == IfEmpty::Fail
+            && !objects.has_any("entry").await?
+            && !objects.has_any("segment").await?
+        {
+            return Err(LocationError::NoCluster.into());
+        }
+        let profile = JournalProfile::Bucket;
+        let journal = Arc::new(ring);
+        Ok(Self { profile, journal, objects, database: None })
+    }
+
+    /// Checks that a broker could use the storage at `urls`, without creating a cluster there.
+    /// Returns the database, if there is one.
+    ///
+    /// # Errors
+    /// The same as [`open`](Self::open).
+    pub async fn check(urls: &StorageUrls) -> Result<Option<Arc<Database>>, StorageOpenError> {
+        let metrics = &StorageMetrics::default();
+        let (config, url) = match urls {
+            StorageUrls::Bucket(url) => (None, Some(url)),
+            StorageUrls::DatabaseAndBucket(config, url) => (Some(config), Some(url)),
+            StorageUrls::Database(config) => (Some(config), None),
+        };
+        let mut store = None;
+        if let Some(url) = url {
+            store = Some(open_bucket(url, IfEmpty::Create, metrics).await?);
+        }
+        let is_empty = match Self::open(urls, IfEmpty::Fail, None, metrics).await {
+            Err(StorageOpenError::Location(LocationError::NoCluster)) => true,
+            opened => match opened?.journal.halt_reason().await? {
+                Some(reason) => return Err(LocationError::NeedsRepair(reason).into()),
+                None => false,
+            },
+        };
+        let database = config.map(|config| Database::new(config, metrics)).transpose()?;
+        if let Some(database) = &database {
+            database.read_cluster().await?; // Passes over a deposed primary.
+            database.check_privileges(is_empty).await?;
+        }
+        if let Some(store) = store {
+            Store { uses_conditional_puts: database.is_none(), ..store }.probe().await?;
+        }
+        Ok(database)
+    }
+
+    /// Returns the name under which an operator finds an entry or an object.
+    pub fn object_name(&self, location: ObjectLocation) -> String {
+        match location {
+            ObjectLocation::Entry(position) => self.journal.entry_name(position),
+            _ => location.object_key(),
+        }
+    }
+
+    /// Lists the segments, with their sizes in bytes. Even if the bucket's listing lags, it has a
+    /// snapshot from which the retained entries continue.
+    ///
+    /// # Errors
+    /// Fails if a request fails.
+    pub async fn list_segments(&self) -> object_store::Result<Vec<(ObjectLocation, u64)>> {
+        let snapshot = self.journal.snapshot().await?;
+        let mut segments = self.objects.list("segment", |_, _| true).await?;
+        if let Some(snapshot) = snapshot
+            && segments.iter().all(|(location, _)| *location != snapshot)
+        {
+            segments.extend(self.objects.size(snapshot).await?.map(|size| (snapshot, size)));
+        }
+        Ok(segments)
+    }
+
+    /// Searches for evidence that the journal has continued beyond a position without an entry.
+    ///
+    /// # Errors
+    /// Fails if a request fails.
+    pub async fn has_objects_after(&self, position: Position) -> object_store::Result<bool> {
+        // The first entry is written before any data object.
+        let has_data = position == 0 && !self.objects.list("data", |_, _| true).await?.is_empty();
+        Ok(has_data || self.journal.find_entry_after(position).await?.is_some())
+    }
+
+    /// Deletes unreferenced objects, except for segments from the journal store's snapshot on.
+    ///
+    /// # Errors
+    /// Fails if a request fails, or another cluster has claimed the bucket.
+    pub async fn delete_garbage(
+        &self,
+        mut garbage: Vec<ObjectLocation>,
+    ) -> Result<(), StorageOpenError> {
+        if let (JournalProfile::DatabaseAndBucket, Some((_, id))) = (self.profile, &self.database) {
+            // Without conditional writes, two new clusters may both believe that it is theirs.
+            match self.objects.read_journal_marker().await? {
+                Some(marker) if marker == *id => {}
+                Some(marker) => return Err(LocationError::ForeignJournal(marker).into()),
+                None => return Err(LocationError::MissingMarker(id.clone()).into()),
+            }
+        }
+        if self.profile.has_database() {
+            let kept_from = match self.journal.snapshot().await? {
+                Some(ObjectLocation::Segment { first_position, .. }) => first_position,
+                _ => 0,
+            };
+            garbage.retain(|location| match location {
+                ObjectLocation::Segment { first_position, .. } => *first_position < kept_from,
+                _ => true,
+            });
+        }
+        self.objects.delete(garbage).await;
+        Ok(())
+    }
+}
+
+async fn open_bucket(
+    url: &str,
+    if_empty: IfEmpty,
+    metrics: &StorageMetrics,
+) -> Result<Store, StorageOpenError> {
+    if if_empty == IfEmpty::Fail {
+        location::check_directory_exists(url)?;
+    }
+    let store = Store::open(url, Handle::current(), metrics.clone())?;
+    store.check_not_data_dir().await?;
+    Ok(store)
+}
+
+/// Checks that a database and a bucket belong together, and joins them if both are unused.
+///
+/// The cluster row is created first, then the bucket's marker, and then the first entry. Reading
+/// them in the opposite order tells a mismatch from a concurrent start.
+async fn bind_bucket(
+    database: &Database,
+    store: &Store,
+    url: &str,
+    if_empty: IfEmpty,
+) -> Result<ClusterRow, StorageOpenError> {
+    if store.has_any("entry").await? {
+        return Err(LocationError::JournalInBucket.into());
+    }
+    let is_used = database.read_cluster().await?.is_some_and(|row| row.has_entries)
+        || store.has_any("segment").await?
+        || store.has_any("data").await?;
+    let marker = store.read_journal_marker().await?;
+    let row = match (database.read_cluster().await?, marker) {
+        (Some(row), Some(marker)) if row.id == marker && row.bucket.is_some() => return Ok(row),
+        (_, Some(marker)) => return Err(LocationError::ForeignJournal(marker).into()),
+        (Some(row), None) => row,
+        (None, None) if is_used => return Err(LocationError::JournalInBucket.into()),
+        (None, None) if if_empty == IfEmpty::Fail => return Err(LocationError::NoCluster.into()),
+        (None, None) => {
+            store.probe().await?;
+            database.create_cluster(Some(url)).await?
+        }
+    };
+    match row.bucket.clone() {
+        None => Err(LocationError::NoBucket.into()),
+        Some(bucket) if bucket.trim_end_matches('/') != url.trim_end_matches('/') => {
+            Err(LocationError::OtherBucket(bucket).into())
+        }
+        Some(_) if is_used => Err(LocationError::MissingMarker(row.id).into()),
+        Some(_) if if_empty == IfEmpty::Fail => Err(LocationError::NoCluster.into()),
+        Some(_) => {
+            let path = store.key_for_name(JOURNAL_MARKER);
+            store.put_object(&path, row.id.clone().into(), PutMode::Overwrite).await?;
+            Ok(row)
+        }
+    }
+}

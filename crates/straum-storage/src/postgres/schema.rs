@@ -1,0 +1,124 @@
+//! Creates and inspects a cluster's schema.
+
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::Type;
+use uuid::Uuid;
+
+use super::connection::{Database, Lane, PostgresError, only_row};
+
+/// The version of `schema.sql`.
+const SCHEMA_VERSION: i32 = 1;
+
+/// The contents of the `cluster` table.
+#[derive(Debug)]
+pub(crate) struct ClusterRow {
+    pub(crate) id: String,
+    /// The URL of the bucket at creation, or `None` if the objects are in the database.
+    pub(crate) bucket: Option<String>,
+    pub(crate) has_entries: bool,
+    pub(super) epoch: i64,
+}
+
+impl Database {
+    /// Returns whether the schema exists, and whether it has the cluster's tables.
+    async fn find_schema(&self) -> Result<(bool, bool), PostgresError> {
+        let statement = "
+            SELECT EXISTS (SELECT FROM pg_class WHERE relnamespace = n.oid AND relname = 'cluster')
+            FROM pg_namespace n WHERE nspname = $1";
+        let schema = self.schema();
+        let rows =
+            self.query_any_host(Lane::Maintenance, statement, &[(&schema, Type::TEXT)]).await?;
+        Ok((!rows.is_empty(), rows.first().map_or(Ok(false), |row| row.try_get(0))?))
+    }
+
+    /// Returns the cluster in this schema, if there is one. Changes nothing.
+    pub(crate) async fn read_cluster(&self) -> Result<Option<ClusterRow>, PostgresError> {
+        if !self.find_schema().await?.1 {
+            return Ok(None);
+        }
+        let statement = "SELECT schema_version FROM straum.cluster";
+        let rows = self.query_any_host(Lane::Maintenance, statement, &[]).await?;
+        match rows.first().map(|row| row.try_get(0)).transpose()? {
+            None => return Ok(None),
+            Some(SCHEMA_VERSION) => {}
+            Some(version) => return Err(PostgresError::SchemaVersion(version, SCHEMA_VERSION)),
+        }
+        let statement = "
+            SELECT id, bucket, epoch,
+                first_position >= 0 OR (SELECT max(position) FROM straum.journal) IS DISTINCT FROM -1
+            FROM straum.barrier(), straum.cluster";
+        let row = only_row(self.query_any_host(Lane::ReadJournal, statement, &[]).await?)?;
+        let id: String = row.try_get(0)?;
+        let bucket = row.try_get(1)?;
+        self.pin_cluster(&id).await?;
+        Ok(Some(ClusterRow { id, bucket, epoch: row.try_get(2)?, has_entries: row.try_get(3)? }))
+    }
+
+    /// Creates the cluster, unless another process is faster. Returns the one that exists.
+    pub(crate) async fn create_cluster(
+        &self,
+        bucket: Option<&str>,
+    ) -> Result<ClusterRow, PostgresError> {
+        let (has_schema, has_tables) = self.find_schema().await?;
+        // `IF NOT EXISTS` would need the privilege to create schemas even if this one exists.
+        let create_schema = format!("CREATE SCHEMA \"{}\";", self.schema());
+        let script = [if has_schema { "" } else { &create_schema }, include_str!("schema.sql")];
+        if !has_tables && let Err(error) = self.run_script(&script.concat()).await {
+            let duplicates =
+                [SqlState::DUPLICATE_SCHEMA, SqlState::DUPLICATE_TABLE, SqlState::UNIQUE_VIOLATION];
+            if !duplicates.iter().any(|code| error.has_code(code)) || !self.find_schema().await?.1 {
+                return Err(error);
+            }
+        }
+        let statement = "
+            INSERT INTO straum.cluster (schema_version, id, bucket)
+            SELECT $1, $2, $3 FROM straum.barrier() ON CONFLICT DO NOTHING";
+        let id = Uuid::new_v4().simple().to_string();
+        let values = [
+            (&SCHEMA_VERSION as _, Type::INT4),
+            (&id as _, Type::TEXT),
+            (&bucket as _, Type::TEXT),
+        ];
+        self.query(Lane::Maintenance, statement, &values).await?;
+        self.read_cluster().await?.ok_or(PostgresError::NoRow)
+    }
+
+    /// Checks that the role may do everything that a broker does, including the creation of the
+    /// cluster if `is_empty`.
+    ///
+    /// # Errors
+    /// Returns [`PostgresError::Privilege`] or [`PostgresError::HiddenBackends`] if it may not, or
+    /// the error of a statement.
+    pub async fn check_privileges(&self, is_empty: bool) -> Result<(), PostgresError> {
+        let statement = "
+            SELECT 'CREATE on the database, or a schema named ' || $1 || ' that the role owns'
+            WHERE $2 AND NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = $1)
+                AND NOT has_database_privilege(current_database(), 'CREATE')
+            UNION ALL
+            SELECT 'CREATE on the schema ' || $1 FROM pg_namespace
+            WHERE $2 AND nspname = $1 AND NOT has_schema_privilege(oid, 'CREATE')
+            UNION ALL
+            SELECT privilege || ' on the table ' || $1 || '.' || relname
+            FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace,
+                unnest('{SELECT,INSERT,UPDATE,DELETE}'::text[]) privilege
+            WHERE nspname = $1 AND relname IN ('cluster', 'journal', 'objects', 'object_parts')
+                AND NOT has_table_privilege(c.oid, privilege)";
+        let schema = self.schema();
+        let values = [(&schema as _, Type::TEXT), (&is_empty as _, Type::BOOL)];
+        match self.query(Lane::Maintenance, statement, &values).await?.first() {
+            Some(missing) => Err(PostgresError::Privilege(missing.try_get(0)?)),
+            None => self.check_backends_are_visible().await,
+        }
+    }
+
+    /// Checks that abandoned backends can be found and terminated (rule 6).
+    async fn check_backends_are_visible(&self) -> Result<(), PostgresError> {
+        let statement = "
+            SELECT WHERE current_setting('track_activities')::boolean AND (
+                pg_has_role(session_user, 'USAGE')
+                OR pg_has_role('pg_read_all_stats', 'USAGE') AND pg_has_role('pg_signal_backend', 'USAGE')
+            )";
+        let rows = self.query(Lane::Maintenance, statement, &[]).await?;
+        if rows.is_empty() { Err(PostgresError::HiddenBackends) } else { Ok(()) }
+    }
+}
