@@ -15,6 +15,7 @@ pub mod broker;
 pub mod cluster;
 pub mod groups;
 pub mod limits;
+pub mod local;
 pub mod metadata;
 pub mod metrics;
 pub mod net;

@@ -1,14 +1,12 @@
 //! The user behind an API call, and that user's view of the cluster.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use straum_broker::api::cluster::delegation::{Report, ReportQuery};
-use straum_broker::api::server::ServerState;
-use straum_broker::limits::rate_meters::RateLimit;
+use straum_broker::local::LocalBroker;
 use straum_broker::metadata::acls::Resource;
-use straum_broker::metadata::client_quotas::QuotaKind;
+use straum_broker::metadata::clients;
 use straum_client::Client;
 use straum_client::cluster::BrokerInfo;
 use straum_client::connection::Endpoint;
@@ -26,35 +24,30 @@ pub(super) struct Caller {
 impl Caller {
     /// Creates a caller whose operations may each take up to `timeout`.
     pub(super) fn new(connector: UserConnector, timeout: Duration) -> Self {
-        let node = &connector.identity.broker;
+        let node = &connector.user.client.broker;
         let bootstrap = Endpoint::broker(connector.own_id, &node.host, node.port).address;
         Self { client: Client::new(connector.clone(), &[bootstrap], timeout), connector }
     }
 
-    pub(super) fn server(&self) -> &Arc<ServerState> {
-        &self.connector.server
+    pub(super) fn broker(&self) -> &LocalBroker {
+        &self.connector.broker
+    }
+
+    pub(super) fn identity(&self) -> &clients::Client {
+        &self.connector.user.client
     }
 
     /// Returns whether ACLs allow an operation. Pages ask first, so that polling for what a user may
     /// not see does not fill the audit log. The broker that gets a request still authorizes it.
     pub(super) fn may(&self, operation: Operation, resource: Resource<'_>) -> bool {
-        let identity = self.connector.identity.identity();
-        self.server().broker.image().acls().is_authorized(identity, operation, resource)
+        let identity = self.identity().identity();
+        self.broker().image().acls().is_authorized(identity, operation, resource)
     }
 
     /// Charges a message to the user's `producer_byte_rate`, or returns the time until that is
-    /// possible. A leader enforces the quota by muting the connection, which here ends with the call.
+    /// possible.
     pub(super) fn charge_produce(&self, bytes: usize) -> std::result::Result<(), Duration> {
-        let server = self.server();
-        let principal = &*self.connector.identity.principal;
-        let image = server.broker.image();
-        let user = principal.strip_prefix("User:").unwrap_or(principal);
-        let quota = image.client_quotas().resolve(QuotaKind::ProducerByteRate, user, CLIENT_ID);
-        let Some(quota) = quota else { return Ok(()) };
-        let meters = &server.limits.rate_meters;
-        let key = meters.key((CLIENT_ID, quota.user));
-        let limit = RateLimit { key, rate: quota.rate, burst: Duration::from_secs(1) };
-        meters.try_charge(limit, bytes as u64)
+        self.broker().charge_produce(self.identity(), CLIENT_ID, bytes)
     }
 
     /// Returns each live broker with its report.

@@ -29,11 +29,11 @@ const MAX_TRANSACTION_PARTITIONS: usize = 20;
 
 /// Describes the cluster, omitting anything that the user is not authorized to see.
 pub(super) async fn describe_cluster(caller: &Caller) -> Result {
-    let server = caller.server();
+    let local = caller.broker();
     let query = ReportQuery::default();
-    let Some(image) = server.broker.fresh_image() else {
+    let Some(image) = local.fresh_image() else {
         // A stale broker serves no requests, but its warnings may explain why.
-        let mut warnings = Report::new(server, &caller.connector.identity, &query).warnings;
+        let mut warnings = local.report(caller.identity(), &query).warnings;
         warnings.retain(|warning| !warning.is_audit_event()); // The user may have been deleted since.
         return Ok(json!({ "is_stale": true, "warnings": warnings }));
     };
@@ -53,7 +53,7 @@ pub(super) async fn describe_cluster(caller: &Caller) -> Result {
         "id": image.cluster_id(),
         "now_ms": system::now().time_ms,
         "brokers": brokers,
-        "recent_broker_count": server.activity.recent_broker_count(),
+        "recent_broker_count": local.recent_broker_count(),
         "transaction_count": transaction_count,
         "transactions": described.collect::<Vec<_>>(),
         "unknowns": unknowns,

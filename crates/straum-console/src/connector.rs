@@ -9,12 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use straum_broker::api::cluster::delegation::{Delegation, REJECTION, Report, ReportQuery};
-use straum_broker::api::server::ServerState;
-use straum_broker::api::session::Session;
-use straum_broker::cluster::{handshake, peer_connections};
-use straum_broker::metadata::clients::Client;
-use straum_broker::net::connection;
+use straum_broker::api::cluster::delegation::{REJECTION, Report, ReportQuery};
+use straum_broker::local::{ConsoleUser, Delegated, LocalBroker};
 use straum_client::connection::{Connection, Connector, Endpoint, Stream, describe_io_error};
 use straum_client::error::{ClientError, Result};
 use tokio::io::{AsyncReadExt, duplex, join, split};
@@ -49,22 +45,20 @@ impl Outages {
 /// Opens connections in the name of one user.
 #[derive(Clone, Debug)]
 pub(super) struct UserConnector {
-    pub(super) server: Arc<ServerState>,
+    pub(super) broker: LocalBroker,
     pub(super) outages: Arc<Outages>,
     /// This broker's node id.
     pub(super) own_id: i32,
-    pub(super) identity: Client,
-    /// The id of a signed-in user, whose requests are rejected once it has been deleted.
-    pub(super) user_id: Option<u64>,
+    pub(super) user: ConsoleUser,
 }
 
 impl UserConnector {
     /// Returns a broker's report.
     pub(super) async fn report(&self, broker: &Endpoint, query: &ReportQuery) -> Result<Report> {
         let Some(id) = self.peer_id(broker) else {
-            return Ok(Report::new(&self.server, &self.identity, query));
+            return Ok(self.broker.report(&self.user.client, query));
         };
-        let (_, response) = self.delegate(id, broker, Some(query.clone())).await?;
+        let response = self.delegate(id, broker, Some(query.clone())).await?.response;
         serde_json::from_slice(&response).map_err(|error| {
             ClientError::Invalid(format!("broker {id} sent a bad report: {error}"))
         })
@@ -78,14 +72,13 @@ impl UserConnector {
     fn connect_in_process(&self) -> Box<dyn Stream> {
         let (requests, input) = duplex(BUFFER_BYTES);
         let (responses, far) = duplex(BUFFER_BYTES);
-        let server = Arc::clone(&self.server);
-        let client = self.identity.clone();
-        let session = Session { console_user_id: self.user_id, ..Session::new(client) };
+        let broker = self.broker.clone();
+        let user = self.user.clone();
         // No limit counts this connection, so it must end with its call, even if it is not reading.
         let (mut closed, output) = split(far);
         tokio::spawn(async move {
             tokio::select! {
-                _ = connection::serve(&server, (input, output), session) => {}
+                () = broker.serve(user, input, output) => {}
                 _ = closed.read_u8() => {}
             }
         });
@@ -98,12 +91,12 @@ impl UserConnector {
         id: i32,
         broker: &Endpoint,
         report: Option<ReportQuery>,
-    ) -> Result<(Box<dyn Stream>, Vec<u8>)> {
+    ) -> Result<Delegated> {
         if let Some((_, error)) = self.outages.current().get(&id) {
             return Err(error.clone());
         }
         let attempt = timeout(CONNECT_TIMEOUT, self.delegate_with_newest_secret(id, report)).await;
-        let (stream, response) = attempt.map_err(io::Error::from).flatten().map_err(|cause| {
+        let delegated = attempt.map_err(io::Error::from).flatten().map_err(|cause| {
             let address = &broker.address;
             let reason = describe_io_error(&cause, CONNECT_TIMEOUT);
             let error =
@@ -114,51 +107,28 @@ impl UserConnector {
             }
             error
         })?;
-        if response == REJECTION.as_bytes() {
+        if delegated.response == REJECTION.as_bytes() {
             return Err(ClientError::Down(format!(
                 "broker {id} does not serve you through this console, because the two brokers \
                  differ in --super-user or --allow-everyone-if-no-acl-found"
             )));
         }
-        Ok((stream, response))
+        Ok(delegated)
     }
 
     async fn delegate_with_newest_secret(
         &self,
         id: i32,
         report: Option<ReportQuery>,
-    ) -> io::Result<(Box<dyn Stream>, Vec<u8>)> {
+    ) -> io::Result<Delegated> {
         loop {
-            match self.try_delegate(id, report.clone()).await {
+            match self.broker.delegate(&self.user, id, report.clone()).await {
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
                 result => return result,
             }
             sleep(SECRET_BACKOFF).await;
-            self.server.broker.read_barrier().await.map_err(io::Error::other)?;
+            self.broker.read_barrier().await.map_err(io::Error::other)?;
         }
-    }
-
-    async fn try_delegate(
-        &self,
-        id: i32,
-        report: Option<ReportQuery>,
-    ) -> io::Result<(Box<dyn Stream>, Vec<u8>)> {
-        let route = self.server.broker.read_local(move |broker| {
-            let peer = broker.membership()?.peer_with_node_id(id)?;
-            Some((broker.instance_id(), peer, handshake::read_secret(broker.engine())?))
-        });
-        let route = route.await.map_err(io::Error::other)?;
-        let (own_id, peer, secret) =
-            route.ok_or_else(|| io::Error::other("it has left the cluster"))?;
-        let message = Delegation::encode(
-            &self.identity,
-            self.user_id,
-            self.server.broker.image().acls(),
-            report,
-        );
-        let mut stream = peer_connections::connect(own_id, &peer, &secret, &message).await?.0;
-        let response = peer_connections::read_response(&mut stream).await?;
-        Ok((Box::new(stream), response))
     }
 }
 
@@ -170,7 +140,7 @@ impl Connector for UserConnector {
     ) -> BoxFuture<'a, Result<Connection>> {
         Box::pin(async move {
             let stream = match self.peer_id(endpoint) {
-                Some(id) => self.delegate(id, endpoint, None).await?.0,
+                Some(id) => Box::new(self.delegate(id, endpoint, None).await?.stream),
                 None => self.connect_in_process(),
             };
             Connection::open(stream, endpoint, CLIENT_ID, timeout, "").await

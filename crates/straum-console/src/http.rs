@@ -14,7 +14,7 @@ use axum::{Extension, Router};
 use hyper::server::conn::http1::Builder;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use straum_broker::api::server::ServerState;
+use straum_broker::local::LocalBroker;
 use straum_broker::net::listener::is_loopback;
 use straum_broker::net::tls::{ClientAuth, TlsAcceptor};
 use straum_decode::SchemaRegistry;
@@ -74,12 +74,12 @@ impl IsActing {
 ///
 /// At the connection limit, a new connection closes the oldest one, preferably one that runs no
 /// action. Slow clients therefore cannot starve monitoring, and responses need no timeout.
-pub async fn serve(mut listener: TcpListener, server: Arc<ServerState>, options: ConsoleOptions) {
+pub async fn serve(mut listener: TcpListener, broker: LocalBroker, options: ConsoleOptions) {
     let ConsoleOptions { listeners, tls, schema_registry } = options;
     let is_loopback = listener.local_addr().is_ok_and(|address| is_loopback(address.ip()));
     let host_check_listeners = (is_loopback && tls.is_none()).then(|| listeners.clone());
-    let router = super::monitoring::routes(&server, host_check_listeners).merge(super::routes(
-        server,
+    let router = super::monitoring::routes(&broker, host_check_listeners).merge(super::routes(
+        broker,
         listeners,
         schema_registry,
     ));

@@ -2,7 +2,7 @@
 //!
 //! The console uses the admin client in its user's name, so it can do only what that user could do
 //! with any Kafka client. Only the console's own page can call the API; other sites cannot, even in
-//! the same browser.
+//! the same browser. What Kafka's protocol cannot ask for comes from [`LocalBroker`].
 
 mod assets;
 mod bodies;
@@ -18,8 +18,7 @@ pub mod http;
 mod idempotency;
 pub mod listeners;
 mod messages;
-pub mod monitoring;
-mod partition_metrics;
+mod monitoring;
 mod records;
 mod security;
 mod sessions;
@@ -39,8 +38,7 @@ use axum::{Extension, Router};
 use bytes::Bytes;
 use kafka_protocol::protocol::StrBytes;
 use serde_json::{Value, json};
-use straum_broker::api::server::ServerState;
-use straum_broker::broker::Broker;
+use straum_broker::local::{ConsoleUser, LocalBroker};
 use straum_broker::metadata::acls::Resource;
 use straum_decode::SchemaRegistry;
 use straum_protocol::acl::Operation;
@@ -108,7 +106,7 @@ const TIMEOUT_MESSAGE: &str = "The request timed out. If it makes a change, that
 
 /// State shared by all console requests.
 struct ConsoleState {
-    server: Arc<ServerState>,
+    broker: LocalBroker,
     listeners: Vec<ListenerInfo>,
     sessions: SessionStore,
     /// The CSRF token, which is embedded in the page and sent with every API call.
@@ -123,13 +121,13 @@ struct ConsoleState {
 
 /// Returns the console's routes. `listeners` are the broker's client listeners.
 fn routes(
-    server: Arc<ServerState>,
+    broker: LocalBroker,
     listeners: Vec<ListenerInfo>,
     schema_registry: Option<SchemaRegistry>,
 ) -> Router {
     let Ok(csrf_token) = random_token() else { return Router::new() };
     let console = ConsoleState {
-        server,
+        broker,
         listeners,
         sessions: SessionStore::default(),
         csrf_token,
@@ -172,8 +170,8 @@ async fn handle_api_call(
     let cookie_name = cookie_name(&headers);
     let cookie = csrf::cookie_value(&headers, &cookie_name).filter(|_| admitted.may_sign_in);
     let cookie = cookie.unwrap_or_default();
-    let is_known = !admitted.must_sign_in
-        || console.sessions.find(cookie, &console.server.broker.image()).is_some();
+    let is_known =
+        !admitted.must_sign_in || console.sessions.find(cookie, &console.broker.image()).is_some();
     let max_bytes =
         if is_known && endpoint != "login" { MAX_REQUEST_BYTES } else { MAX_SIGN_IN_BYTES };
     let body = console.bodies.read(body, max_bytes).await?;
@@ -186,7 +184,7 @@ async fn handle_api_call(
         "login" if !admitted.may_sign_in => return Err(ConsoleError::forbidden(NO_SASL_MESSAGE)),
         "login" => {
             let signed_in =
-                console.sessions.sign_in(&console.server, admitted.client, parse(&body)?);
+                console.sessions.sign_in(&console.broker, admitted.client, parse(&body)?);
             set_cookie(&signed_in.await?)
         }
         "logout" => {
@@ -246,7 +244,7 @@ impl ConsoleState {
         let is_query = QUERIES.contains(&&*endpoint);
         let is_action = is_action(&endpoint);
         let turns = if is_query { &self.query_turns } else { &self.other_turns };
-        let user = self.sessions.find(&cookie, &self.server.broker.image());
+        let user = self.sessions.find(&cookie, &self.broker.image());
         let turn = turns.take(user.as_deref().unwrap_or(&admitted.client.host)).await;
         // Only now, so that few connections are protected, and none of a client that must sign in.
         if is_action && (user.is_some() || !admitted.must_sign_in) {
@@ -275,7 +273,7 @@ impl ConsoleState {
         endpoint: &str,
         body: &[u8],
     ) -> Result<Response> {
-        let broker = &self.server.broker;
+        let broker = &self.broker;
         let timeout = if QUERIES.contains(&endpoint) { QUERY_TIMEOUT } else { ACTION_TIMEOUT };
         let is_stale = broker.fresh_image().is_none();
         let image = if is_stale || !is_action(endpoint) {
@@ -299,12 +297,14 @@ impl ConsoleState {
         if is_stale && !["about", "listeners", "cluster"].contains(&endpoint) {
             return Err(ConsoleError::unavailable(STALE_MESSAGE));
         }
-        let server = Arc::clone(&self.server);
-        let outages = Arc::clone(&self.outages);
-        let own_id = broker.read_local(Broker::node_id).await?;
         let user_id = user.as_ref().and_then(|user| image.users().user_id(user));
-        let caller =
-            Caller::new(UserConnector { server, outages, own_id, identity, user_id }, timeout);
+        let connector = UserConnector {
+            broker: broker.clone(),
+            outages: Arc::clone(&self.outages),
+            own_id: broker.node_id().await?,
+            user: ConsoleUser { client: identity, id: user_id },
+        };
+        let caller = Caller::new(connector, timeout);
         self.bodies.respond(&match endpoint {
             "about" => describe_user(&caller, user.as_deref()),
             _ => self.dispatch(&caller, endpoint, body).await?,
@@ -348,8 +348,8 @@ impl ConsoleState {
 /// Returns the signed-in user, and the facts that decide which controls the page offers.
 fn describe_user(caller: &Caller, user: Option<&str>) -> Value {
     use Operation::{Alter, AlterConfigs, Describe, DescribeConfigs};
-    let image = caller.server().broker.image();
-    let identity = &caller.connector.identity;
+    let image = caller.broker().image();
+    let identity = caller.identity();
     let allowed = [Describe, DescribeConfigs, Alter, AlterConfigs].into_iter();
     let allowed = allowed.filter(|operation| caller.may(*operation, Resource::Cluster));
     json!({

@@ -8,8 +8,6 @@ use std::time::Duration;
 
 use kafka_protocol::error::ResponseError;
 use serde_json::Value;
-use straum_broker::api::records::decompression::run_decompression;
-use straum_broker::limits::memory::CONNECTION_BYTES;
 use straum_client::consumer::{Fetched, Record};
 use straum_client::offsets::{IsolationLevel, OffsetSpec};
 use straum_client::{TopicPartition, require_all};
@@ -161,15 +159,12 @@ impl<'a> TopicReader<'a> {
             selection,
             caller: Arc::downgrade(&caller),
         };
-        let name = self.caller.connector.identity.account_name();
-        let account = self.caller.server().limits.memory.open_account(name, CONNECTION_BYTES);
-        let memory = account.empty_reservation();
-        memory.resize(fetched.batches.len());
+        let fetched_bytes = fetched.batches.len();
         let scan = move |decompressor: &_| {
             let _turn = &turn; // A canceled scan keeps it until it has stopped.
             scanner.scan(&fetched, decompressor, Instant::now() + MAX_SCAN_TIME)
         };
-        Ok(run_decompression(&memory, 0, scan).await?)
+        Ok(self.caller.broker().decompress(self.caller.identity(), fetched_bytes, scan).await?)
     }
 }
 

@@ -8,14 +8,12 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use straum_broker::api::server::ServerState;
-use straum_broker::api::session::Session;
+use straum_broker::local::LocalBroker;
 use straum_broker::metadata::clients::Client;
 use straum_broker::metadata::image::MetadataImage;
 use straum_engine::RegisterVersion;
 use straum_protocol::scram::{ScramMechanism, secure_random};
 use tokio::time::Instant;
-use zeroize::Zeroizing;
 
 use crate::error::{ConsoleError, Result};
 use crate::security::Credentials;
@@ -51,16 +49,6 @@ fn credential_versions(image: &MetadataImage, user: &str) -> [RegisterVersion; 2
     ScramMechanism::ALL.map(|scram| image.users().credential_version(scram, user))
 }
 
-/// Checks a password as SASL/PLAIN does, with the same limits, metrics and log events.
-async fn authenticate(server: &ServerState, client: Client, credentials: &Credentials) -> bool {
-    let Credentials { user, password } = credentials;
-    let token = Zeroizing::new(format!("\0{user}\0{password}"));
-    let mut session = Session::unauthenticated(client);
-    session.sasl.as_mut().is_some_and(|sasl| sasl.start("PLAIN", false, &server.auth))
-        && session.authenticate(token.as_bytes(), server).await.is_some()
-        && session.client.principal.strip_prefix("User:") == Some(user)
-}
-
 impl SessionStore {
     fn lock(&self) -> MutexGuard<'_, HashMap<String, SessionEntry>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
@@ -69,15 +57,16 @@ impl SessionStore {
     /// Authenticates a user, and returns the cookie of a new session.
     pub(super) async fn sign_in(
         &self,
-        server: &ServerState,
+        broker: &LocalBroker,
         client: Client,
         credentials: Credentials,
     ) -> Result<String> {
-        let image = server.broker.read_barrier().await?;
+        let image = broker.read_barrier().await?;
         let credential_versions = credential_versions(&image, &credentials.user);
         // A user who is created in the meantime would get a session with no credentials' versions.
         let user_exists = image.users().contains(&credentials.user);
-        if !(authenticate(server, client, &credentials).await && user_exists) {
+        let is_valid = broker.authenticate(client, &credentials.user, &credentials.password).await;
+        if !(is_valid && user_exists) {
             let message = "Invalid username or password.";
             return Err(ConsoleError(StatusCode::UNAUTHORIZED, message.into()));
         }

@@ -3,11 +3,11 @@
 
 use serde::Serialize;
 use straum_broker::background::share_groups::dead_letter_topic;
-use straum_broker::broker::Broker;
 use straum_broker::metadata::acls::Resource;
+use straum_broker::metadata::image::MetadataImage;
 use straum_client::TopicPartition;
 use straum_client::groups::Group;
-use straum_engine::{RecordState, ShareRun};
+use straum_engine::{Engine, RecordState, ShareRun};
 use straum_protocol::acl::Operation;
 
 use crate::caller::Caller;
@@ -75,8 +75,8 @@ impl ShareStatus {
     pub(super) async fn read(caller: &Caller, group: &Group) -> Option<Self> {
         let id = group.is_share().then(|| group.id.clone())?;
         let visible: Vec<_> = group.partitions.iter().map(|it| it.partition.clone()).collect();
-        let broker = &caller.server().broker;
-        let read = broker.read_local(move |broker| Self::of(broker, &id, &visible));
+        let read =
+            caller.broker().read_state(move |engine, image| Self::of(engine, image, &id, &visible));
         let mut status = read.await.ok()?;
         status.ranges.sort_by(|a, b| a.partition.cmp(&b.partition));
         if !caller.may(Operation::DescribeConfigs, Resource::Group(&group.id)) {
@@ -87,8 +87,7 @@ impl ShareStatus {
     }
 
     /// `visible` is sorted.
-    fn of(broker: &Broker, id: &str, visible: &[TopicPartition]) -> Self {
-        let image = broker.image();
+    fn of(engine: &Engine, image: &MetadataImage, id: &str, visible: &[TopicPartition]) -> Self {
         let mut unchecked_runs = MAX_CHECKED_RUNS;
         let settings = image.group_settings(id).share;
         let dead_letter_problem =
@@ -97,7 +96,7 @@ impl ShareStatus {
         let is_endangered = |run: &&ShareRun| {
             settings.dead_letter_topic.is_none() && run.delivery_count >= settings.delivery_limit
         };
-        let active = broker.engine().active_share_partitions_from(id, "");
+        let active = engine.active_share_partitions_from(id, "");
         let active = active.take_while(|(group, ..)| *group == id).take(MAX_CHECKED_PARTITIONS);
         for (_, log, share) in active {
             let Some((topic, index)) = image.partition_for_log(log) else { continue };

@@ -151,7 +151,7 @@ fn keep_known<K: Ord, V>(results: Results<K, V>, unknowns: &mut Unknowns) -> BTr
 /// Lists one page of the matching topics, sorted by name.
 pub(super) async fn list_topics(caller: &Caller, query: TopicListQuery) -> Result {
     // Metadata for all topics would take time and memory for each partition of the cluster.
-    let image = caller.server().broker.read_barrier().await?;
+    let image = caller.broker().read_barrier().await?;
     let needle = query.name.to_lowercase();
     let mut page = Vec::new();
     let mut count = 0;

@@ -20,6 +20,7 @@ use straum_broker::limits::allotments::MemoryAllotments;
 use straum_broker::limits::memory::{
     CONNECTION_BYTES, HEAP_CHECK_INTERVAL, MemoryBudget, READ_THREAD_BYTES, TLS_CONNECTION_BYTES,
 };
+use straum_broker::local::LocalBroker;
 use straum_broker::metadata::acls::AclOptions;
 use straum_broker::metadata::cluster_version::SupportedVersions;
 use straum_broker::metadata::config_defs::CLEANER_ENABLE;
@@ -530,7 +531,7 @@ async fn start_listeners(
         let schema_registry = settings.schema_registry.clone();
         let options = ConsoleOptions { listeners: endpoints, tls, schema_registry };
         tokio::spawn(server.activity.clone().run(server.broker.clone(), server.metrics.clone()));
-        tokio::spawn(http::serve(socket, Arc::clone(server), options));
+        tokio::spawn(http::serve(socket, LocalBroker::new(Arc::clone(server)), options));
     }
     Ok(())
 }

@@ -7,13 +7,14 @@ use std::mem;
 use std::sync::Arc;
 
 use siphasher::sip::SipHasher13;
-use straum_broker::background::cleaner::compaction::dirty_bytes;
-use straum_broker::broker::Broker;
-use straum_broker::broker::handle::{BrokerError, BrokerHandle};
-use straum_broker::groups::lag::{InFlightCounts, LagScan, PartitionLag};
-use straum_broker::metadata::topics::Topic;
-use straum_broker::metrics::TopicTraffic;
 use straum_engine::LogBounds;
+
+use crate::background::cleaner::compaction::dirty_bytes;
+use crate::broker::Broker;
+use crate::broker::handle::{BrokerError, BrokerHandle};
+use crate::groups::lag::{InFlightCounts, LagScan, PartitionLag};
+use crate::metadata::topics::Topic;
+use crate::metrics::TopicTraffic;
 
 /// The number of partitions that one job visits.
 const PAGE_PARTITIONS: usize = 2_000;
@@ -64,17 +65,20 @@ const TOPIC_METRICS: [PagedMetric; 11] = [
     },
     PagedMetric {
         name: "straum_topic_fetched_records_total",
-        help: "Offsets that the fetched record batches of the `topic` span, including transaction markers and records that compaction has removed",
+        help: "Offsets that the fetched record batches of the `topic` span, including transaction \
+               markers and records that compaction has removed",
         source: Source::Traffic(|traffic| traffic.fetched.records()),
     },
     PagedMetric {
         name: "straum_topic_size_bytes",
-        help: "Approximate size of the records in the partitions of the `topic` that this broker leads, in bytes",
+        help: "Approximate size of the records in the partitions of the `topic` that this broker \
+               leads, in bytes",
         source: Source::Partition(size_bytes),
     },
     PagedMetric {
         name: "straum_topic_compaction_dirty_bytes",
-        help: "The part of `straum_topic_size_bytes` that has not been compacted yet, if the `topic` is compacted",
+        help: "The part of `straum_topic_size_bytes` that has not been compacted yet, if the \
+               `topic` is compacted",
         source: Source::Partition(dirty_bytes),
     },
     PagedMetric {
@@ -84,7 +88,8 @@ const TOPIC_METRICS: [PagedMetric; 11] = [
     },
     PagedMetric {
         name: "straum_group_topic_uncommitted_lag",
-        help: "The part of `straum_group_topic_lag` in partitions for which the `group` has committed no offset",
+        help: "The part of `straum_group_topic_lag` in partitions for which the `group` has \
+               committed no offset",
         source: Source::Lag(|partition| {
             Some(partition.committed_offset.map_or(partition.lag, |_| 0))
         }),
@@ -96,12 +101,14 @@ const TOPIC_METRICS: [PagedMetric; 11] = [
     },
     PagedMetric {
         name: "straum_group_topic_released_records",
-        help: "Records of the `topic` that were released or whose locks expired, and that the share `group` will deliver again",
+        help: "Records of the `topic` that were released or whose locks expired, and that the \
+               share `group` will deliver again",
         source: Source::InFlight(|records| records.available),
     },
     PagedMetric {
         name: "straum_group_topic_archiving_records",
-        help: "Records of the `topic` that the share `group` has given up, and that wait to be written to its dead-letter topic",
+        help: "Records of the `topic` that the share `group` has given up, and that wait to be \
+               written to its dead-letter topic",
         source: Source::InFlight(|records| records.archiving),
     },
 ];
@@ -116,14 +123,16 @@ const PARTITION_METRICS: [PagedMetric; 7] = [
     },
     PagedMetric {
         name: "straum_high_watermark",
-        help: "High watermark of the partition: the offset after the last record that consumers can read",
+        help: "High watermark of the partition: the offset after the last record that consumers \
+               can read",
         source: Source::Partition(|broker, topic, partition| {
             read_led_log(broker, topic, partition, |log| log.high_watermark)
         }),
     },
     PagedMetric {
         name: "straum_last_stable_offset",
-        help: "Last stable offset of the partition: the first offset of its oldest open transaction, or the high watermark if none is open",
+        help: "Last stable offset of the partition: the first offset of its oldest open \
+               transaction, or the high watermark if none is open",
         source: Source::Partition(|broker, topic, partition| {
             read_led_log(broker, topic, partition, |log| log.last_stable_offset)
         }),
@@ -135,17 +144,21 @@ const PARTITION_METRICS: [PagedMetric; 7] = [
     },
     PagedMetric {
         name: "straum_compaction_dirty_bytes",
-        help: "Approximate size of the records in the partition that have not been compacted yet, in bytes",
+        help: "Approximate size of the records in the partition that have not been compacted yet, \
+               in bytes",
         source: Source::Partition(dirty_bytes),
     },
     PagedMetric {
         name: "straum_group_lag",
-        help: "Lag of the `group` in the partition: the high watermark minus the committed offset, or minus the log start offset if that is greater or an assigned partition has no commit. For a share group, the offsets that are not finished",
+        help: "Lag of the `group` in the partition: the high watermark minus the committed \
+               offset, or minus the log start offset if that is greater or an assigned partition \
+               has no commit. For a share group, the offsets that are not finished",
         source: Source::Lag(|partition| Some(partition.lag)),
     },
     PagedMetric {
         name: "straum_group_committed_offset",
-        help: "The offset that the `group` has committed in the partition, if any. For a share group, the start offset",
+        help: "The offset that the `group` has committed in the partition, if any. For a share \
+               group, the start offset",
         source: Source::Lag(|partition| partition.committed_offset?.try_into().ok()),
     },
 ];
@@ -267,9 +280,10 @@ impl MetricScan {
             let next = Some(Cursor { lag, ..Cursor::default() });
             Self { metric, next, sums, allowed_series, omitted_series: 0 }
         };
-        let mut scans = Vec::from(TOPIC_METRICS.map(|it| scan(it, Some(TopicSums::default()))));
+        let mut scans =
+            Vec::from(TOPIC_METRICS.map(|metric| scan(metric, Some(TopicSums::default()))));
         if includes_partitions {
-            scans.extend(PARTITION_METRICS.map(|it| scan(it, None)));
+            scans.extend(PARTITION_METRICS.map(|metric| scan(metric, None)));
         }
         scans
     }
