@@ -37,6 +37,14 @@ pub fn scaled_stride(stride: u32) -> usize {
     multiply(stride, scale().recip()) as usize
 }
 
+/// Returns whether the scale is below 1, at which a test may leave out some of its variants.
+///
+/// # Panics
+/// Panics if `STRAUM_TEST_SCALE` is set to anything but a positive number.
+pub fn is_reduced() -> bool {
+    scale() < 1.0
+}
+
 #[allow(clippy::panic, reason = "a mistyped scale must not silently weaken the tests")]
 fn scale() -> f64 {
     let Ok(text) = env::var(VARIABLE) else { return DEFAULT_SCALE };

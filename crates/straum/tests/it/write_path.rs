@@ -157,20 +157,25 @@ fn run_clustered<F: Future<Output: Send> + Send + 'static>(
 pub(crate) fn run_in_every_mode<F: Future<Output = ()> + Send + 'static>(
     scenario: fn(TestDeployment) -> F,
 ) {
-    println!("in memory");
-    run_standalone(Engine::in_memory(), scenario);
+    let run_on_database = |profile| {
+        println!("on {profile:?}");
+        let database = Some(SimulatedDatabase::new(profile));
+        run_clustered(&mut Simulation::start_balanced_on(3, database), scenario);
+    };
     println!("on disk");
     let dir = tempfile::tempdir().unwrap();
     run_standalone(open_engine(dir.path()), scenario);
+    run_on_database(JournalProfile::Database);
+    if straum_test_scale::is_reduced() {
+        return; // One standalone and one clustered mode are enough for the first tier.
+    }
+    println!("in memory");
+    run_standalone(Engine::in_memory(), scenario);
     for brokers in [1, 3] {
         println!("on object storage with {brokers} brokers");
         run_clustered(&mut Simulation::start_balanced(brokers), scenario);
     }
-    for profile in [JournalProfile::Database, JournalProfile::DatabaseAndBucket] {
-        println!("on {profile:?}");
-        let database = Some(SimulatedDatabase::new(profile));
-        run_clustered(&mut Simulation::start_balanced_on(3, database), scenario);
-    }
+    run_on_database(JournalProfile::DatabaseAndBucket);
 }
 
 /// Starts a simulated cluster in which every broker knows topic `t`.
