@@ -156,7 +156,7 @@ fn check_corrupt(
             let is_hidden = expected.committed.contains(key) && !repaired.committed.contains(key);
             let is_delayed = may_stay_open
                 && !report.lost_entries.is_empty()
-                && journal.engine().bounds(log).is_some_and(|it| it.last_stable_offset <= *offset);
+                && journal.engine().bounds(log).is_some_and(|bounds| bounds.last_stable_offset <= *offset);
             assert!(is_lost || !is_hidden || is_delayed, "{key:?} is hidden: {report:?}");
         }
     }
@@ -316,7 +316,7 @@ fn campaign_with_compaction() {
             let expected = journal.contents();
             let intact = location.files();
             let newest =
-                |kind, count| intact.iter().rev().filter(move |it| it.0.contains(kind)).take(count);
+                |kind, count| intact.iter().rev().filter(move |(name, _)| name.contains(kind)).take(count);
             let newest = (newest(".wal", 1).chain(newest(".sorted", 1)))
                 .chain(newest("entry/", 5).skip(1).chain(newest("segment/", 1)));
             for (name, bytes) in newest.filter(|_| step > 4) {
@@ -424,7 +424,7 @@ fn repair_of_a_backup_without_readable_snapshots_can_be_resumed() {
     let backup = Location::new(true, &Files::new());
     copy(&source, &backup).unwrap();
     let mut files = backup.files();
-    let segments = files.iter_mut().filter(|it| it.0.starts_with("segment/"));
+    let segments = files.iter_mut().filter(|(name, _)| name.starts_with("segment/"));
     segments.rev().take(2).for_each(|(_, bytes)| bytes.truncate(9));
     for writes in 0..6 {
         let corrupt = Location::new(true, &files);
@@ -442,11 +442,11 @@ fn check_loss_of_newest_segments(backup: &Location, count: usize, versions: [&Co
     for (removed, truncated) in (1..4 * count).map(|case| (case / 4, case % 4)) {
         println!("{removed} removed, {truncated} truncated");
         let mut files = without_newest_segments(backup, removed).files();
-        let segments = files.iter_mut().filter(|it| it.0.starts_with("segment/"));
+        let segments = files.iter_mut().filter(|(name, _)| name.starts_with("segment/"));
         segments.rev().take(truncated).for_each(|(_, bytes)| bytes.truncate(9));
         check_backup(&Location::new(true, &files), versions);
         if removed > 1 && truncated == 0 {
-            let newest = backup.files().into_iter().rfind(|it| it.0.starts_with("segment/"));
+            let newest = backup.files().into_iter().rfind(|(name, _)| name.starts_with("segment/"));
             files.extend(newest.map(|(name, bytes)| (name, bytes[..9].to_vec())));
             check_backup(&Location::new(true, &files), versions);
         }
@@ -498,7 +498,7 @@ fn check_compacted(
     let repaired = journal.contents();
     assert!(!repaired.has_read_errors);
     for (key, (payload, is_committed)) in history {
-        assert!(repaired.payloads.get(key).is_none_or(|it| it == payload), "{key:?} has moved");
+        assert!(repaired.payloads.get(key).is_none_or(|kept| kept == payload), "{key:?} has moved");
         assert!(
             *is_committed || !repaired.committed.contains(key),
             "{key:?} is aborted: {report:?}"
@@ -840,7 +840,7 @@ fn copy_does_not_end_at_an_entry_that_was_absent_once() {
     (0..3).for_each(|_| _ = journal.append(&topic_log(1, 0), b"p0"));
     let Location::Bucket(bucket) = &source else { unreachable!() };
     let entries =
-        source.files().into_keys().filter_map(|it| it.strip_prefix("entry/")?.parse().ok());
+        source.files().into_keys().filter_map(|name| name.strip_prefix("entry/")?.parse().ok());
     let last: u64 = entries.max().unwrap();
     for position in last - 2..last {
         *bucket.hidden_entry.lock().unwrap() = Some(position);
@@ -921,7 +921,7 @@ fn overlapping_repairs_do_not_upload_to_the_same_key() {
     slow.fail_after_writes(2); // An anchor and a segment.
     try_repair(&slow).unwrap_err();
     let is_late = |name: &String| name.starts_with("segment/") && !files.contains_key(name);
-    let (late, stored): (Files, Files) = slow.files().into_iter().partition(|it| is_late(&it.0));
+    let (late, stored): (Files, Files) = slow.files().into_iter().partition(|(name, _)| is_late(name));
 
     let overtaking = Location::new(true, &stored);
     repair(&overtaking);
@@ -938,7 +938,7 @@ fn copy_reports_corruption_although_its_source_keeps_growing() {
     journal.append(&topic_log(1, 0), b"p0");
     journal.append(&topic_log(2, 1), b"p0 corrupt");
     (0..150).for_each(|_| _ = journal.append(&topic_log(1, 0), b"p0"));
-    let (name, mut bytes, pos) = (source.files().into_iter().filter(|it| it.0.contains(".sorted")))
+    let (name, mut bytes, pos) = (source.files().into_iter().filter(|(name, _)| name.contains(".sorted")))
         .find_map(|(name, bytes)| {
             let pos = bytes.windows(7).position(|window| window == b"corrupt")?;
             Some((name, bytes, pos))
@@ -1086,7 +1086,7 @@ fn interrupted_repair_replays_the_entries_of_corrupt_segments_again() {
         journal.append(&topic_log(1, 0), b"p0");
     }
     let mut files = location.files();
-    files.iter_mut().filter(|it| it.0.starts_with("segment/")).for_each(|it| it.1.truncate(100));
+    files.iter_mut().filter(|(name, _)| name.starts_with("segment/")).for_each(|(_, bytes)| bytes.truncate(100));
     check_interrupted_repairs(&files);
 }
 
@@ -1188,7 +1188,7 @@ fn repair_of_a_directory_is_atomic() {
     let report = verify(&uninterrupted);
     repair(&uninterrupted);
     let after = uninterrupted.files();
-    for name in after.keys().filter(|it| !before.contains_key(*it) && !it.contains('/')) {
+    for name in after.keys().filter(|name| !before.contains_key(*name) && !name.contains('/')) {
         let location = Location::new(false, &before);
         let obstacle = location.dir().join(name);
         std::fs::create_dir(&obstacle).unwrap();
@@ -1488,7 +1488,7 @@ fn journal_that_ends_inside_an_unreadable_segment_has_unknown_losses() {
     let restored = Location::new(true, &Files::new());
     copy(&original, &restored).unwrap();
     let check_with_all_entries = |mut files: Files| {
-        files.iter_mut().rfind(|it| it.0.starts_with("segment/")).unwrap().1.truncate(9);
+        files.iter_mut().rfind(|(name, _)| name.starts_with("segment/")).unwrap().1.truncate(9);
         assert!(!verify(&Location::new(true, &files)).has_unknown_losses);
     };
     check_with_all_entries(restored.files());
@@ -2110,7 +2110,7 @@ fn missing_segment_adds_nothing_to_what_a_corrupt_copied_one_loses() {
     let losses = verify(&Location::new(true, &files)).losses;
     assert_eq!(losses.len(), 1);
 
-    files.remove(journal.listed_segments().iter().find(|it| !copied.contains_key(*it)).unwrap());
+    files.remove(journal.listed_segments().iter().find(|name| !copied.contains_key(*name)).unwrap());
 
     assert_eq!(verify(&Location::new(true, &files)).losses, losses);
 }

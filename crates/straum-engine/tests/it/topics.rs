@@ -122,9 +122,9 @@ impl ClusterJournal {
             objects: Some(objects),
         };
         let replica = Replica::new(&settings, 0);
-        let mut shared = Self { store, settings, replica, now_ns: 0, changed_registers: vec![] };
-        shared.run_until_idle();
-        shared
+        let mut cluster = Self { store, settings, replica, now_ns: 0, changed_registers: vec![] };
+        cluster.run_until_idle();
+        cluster
     }
 
     /// Drives the replica until it is idle.
@@ -207,7 +207,7 @@ macro_rules! in_every_mode {
             }
 
             #[test]
-            fn shared() {
+            fn cluster() {
                 super::$test(&mut ClusterJournal::new(RecoveryMode::Replay));
                 super::$test(&mut ClusterJournal::new(RecoveryMode::Restore));
             }
@@ -466,7 +466,7 @@ fn conflict_is_not_written_to_wal() {
 
 #[test]
 fn replica_reports_changed_topic_registers() {
-    let mut shared = ClusterJournal::new(RecoveryMode::Replay);
+    let mut cluster = ClusterJournal::new(RecoveryMode::Replay);
     let delete = |register| Command::DeleteTopic { register };
     let commands = [
         put_topic("topic/a", 1, 1),
@@ -475,10 +475,10 @@ fn replica_reports_changed_topic_registers() {
         delete("topic/a"),
     ];
     let mut batch = WriteBatch::from_iter(commands);
-    shared.write(&batch);
+    cluster.write(&batch);
     batch.require_version("r", 1);
-    shared.write(&batch);
-    assert_eq!(shared.changed_registers, ["topic/a", "topic/a"].map(Box::from));
+    cluster.write(&batch);
+    assert_eq!(cluster.changed_registers, ["topic/a", "topic/a"].map(Box::from));
 }
 
 #[test]
@@ -501,8 +501,8 @@ fn reads_are_remote_only_from_object_storage() {
     }
     let on_disk = remote_before_and_after_sorting(&mut DiskJournal::new(RecoveryMode::Restore));
     assert_eq!(on_disk, [[false; 2]; 2]);
-    let mut shared = ClusterJournal::new(RecoveryMode::Restore);
-    assert_eq!(remote_before_and_after_sorting(&mut shared), [[false; 2], [true; 2]]);
+    let mut cluster = ClusterJournal::new(RecoveryMode::Restore);
+    assert_eq!(remote_before_and_after_sorting(&mut cluster), [[false; 2], [true; 2]]);
 }
 
 #[test]

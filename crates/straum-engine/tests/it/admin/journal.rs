@@ -157,7 +157,7 @@ impl Bucket for MemoryBucket {
             return Ok(positions.map(|_| StoredEntry::Corrupt).collect());
         }
         let get = |position| match self.get(ObjectLocation::Entry(position)) {
-            _ if self.hidden_entry.lock().unwrap().take_if(|it| *it == position).is_some() => {
+            _ if self.hidden_entry.lock().unwrap().take_if(|hidden| *hidden == position).is_some() => {
                 StoredEntry::Absent
             }
             Ok(bytes) if entry_checksum(&bytes, position).is_ok() => StoredEntry::Found(bytes),
@@ -297,9 +297,9 @@ impl Location {
             None => Replica::new(&settings, 0),
         };
         replica.set_time(0, system::now().time_ms);
-        let mut shared = ClusterJournal { replica, bucket: Arc::clone(bucket), now_ns: 0 };
-        shared.run()?;
-        let end = shared.replica.journal_end();
+        let mut cluster = ClusterJournal { replica, bucket: Arc::clone(bucket), now_ns: 0 };
+        cluster.run()?;
+        let end = cluster.replica.journal_end();
         let has_last_entry = end.position.checked_sub(1).is_none_or(|last| {
             let entry = bucket.get(ObjectLocation::Entry(last));
             entry.is_ok_and(|entry| entry_checksum(&entry, last) == Ok(end.checksum))
@@ -307,10 +307,10 @@ impl Location {
         if !has_last_entry || bucket.find_entry_after(end.position).unwrap().is_some() {
             return Err(format!("the entries around {} are missing or different", end.position));
         }
-        for object in shared.replica.newest_data_objects() {
+        for object in cluster.replica.newest_data_objects() {
             bucket.get(object).map_err(|error| error.to_string())?;
         }
-        Ok(Journal::Shared(Box::new(shared)))
+        Ok(Journal::Cluster(Box::new(cluster)))
     }
 }
 
@@ -361,7 +361,7 @@ impl ClusterJournal {
 
 pub(super) enum Journal {
     Disk(Box<Engine>),
-    Shared(Box<ClusterJournal>),
+    Cluster(Box<ClusterJournal>),
 }
 
 /// A log's name and an offset.
@@ -404,7 +404,7 @@ impl Contents {
     pub(super) fn is_committed(&self, key: &Key) -> bool {
         let [b'd', producer, ..] = self.payloads[key][..] else { return true };
         let later = self.payloads.range(key.clone()..(key.0.clone(), u64::MAX));
-        let mut roles = later.filter(|(_, it)| it[1] == producer).map(|(_, it)| it[0]);
+        let mut roles = later.filter(|(_, payload)| payload[1] == producer).map(|(_, payload)| payload[0]);
         self.committed.contains(key) || roles.find(|role| b"ac".contains(role)) == Some(b'c')
     }
 }
@@ -413,7 +413,7 @@ impl Journal {
     pub(super) fn engine(&self) -> &Engine {
         match self {
             Self::Disk(engine) => engine,
-            Self::Shared(shared) => shared.replica.engine(),
+            Self::Cluster(cluster) => cluster.replica.engine(),
         }
     }
 
@@ -437,20 +437,20 @@ impl Journal {
                     break Ok(outcomes.unwrap());
                 }
             },
-            Self::Shared(shared) => {
-                shared.replica.propose(shared.now_ns, 1, &batch).unwrap();
-                shared.run()
+            Self::Cluster(cluster) => {
+                cluster.replica.propose(cluster.now_ns, 1, &batch).unwrap();
+                cluster.run()
             }
         }
     }
 
     /// Writes several write batches as one entry of a cluster journal.
     pub(super) fn write_batches(&mut self, batches: impl Iterator<Item = WriteBatch>) {
-        let Self::Shared(shared) = self else { unreachable!() };
+        let Self::Cluster(cluster) = self else { unreachable!() };
         for (token, batch) in (1..).zip(batches) {
-            shared.replica.propose(shared.now_ns, token, &batch).unwrap();
+            cluster.replica.propose(cluster.now_ns, token, &batch).unwrap();
         }
-        shared.run().unwrap();
+        cluster.run().unwrap();
     }
 
     pub(super) fn append(&mut self, log: &str, payload: &[u8]) -> u64 {
@@ -481,24 +481,24 @@ impl Journal {
 
     /// Runs the next rewrite of a cluster journal.
     pub(super) fn rewrite_segment(&mut self) {
-        if let Self::Shared(shared) = self
+        if let Self::Cluster(cluster) = self
             && let Some(rewritten) =
-                shared.replica.next_rewrite().and_then(|job| job.run().unwrap())
+                cluster.replica.next_rewrite().and_then(|job| job.run().unwrap())
         {
-            shared.replica.finish_rewrite(shared.now_ns, rewritten);
-            shared.run().unwrap();
+            cluster.replica.finish_rewrite(cluster.now_ns, rewritten);
+            cluster.run().unwrap();
         }
     }
 
     pub(super) fn collect_garbage(&mut self) {
-        let Self::Shared(shared) = self else { unreachable!() };
+        let Self::Cluster(cluster) = self else { unreachable!() };
         let objects: Vec<_> =
-            shared.bucket.list().into_iter().map(|(location, _)| location).collect();
+            cluster.bucket.list().into_iter().map(|(location, _)| location).collect();
         for _ in 0..3 {
-            for garbage in shared.replica.find_garbage(shared.now_ns, &objects) {
-                shared.bucket.delete(garbage).unwrap();
+            for garbage in cluster.replica.find_garbage(cluster.now_ns, &objects) {
+                cluster.bucket.delete(garbage).unwrap();
             }
-            shared.run().unwrap();
+            cluster.run().unwrap();
         }
     }
 
@@ -537,16 +537,16 @@ impl Journal {
 
     /// Returns the keys of a cluster journal's listed segments.
     pub(super) fn listed_segments(&self) -> Vec<String> {
-        let Self::Shared(shared) = self else { unreachable!() };
-        shared.replica.listed_segments().map(ObjectLocation::object_key).collect()
+        let Self::Cluster(cluster) = self else { unreachable!() };
+        cluster.replica.listed_segments().map(ObjectLocation::object_key).collect()
     }
 
     /// Lets a replica take over the segment uploads that it has left to another instance.
     pub(super) fn wait_a_minute(&mut self) {
-        let Self::Shared(shared) = self else { unreachable!() };
-        shared.now_ns += 60_000_000_000;
-        shared.replica.handle_timeout(shared.now_ns);
-        shared.run().unwrap();
+        let Self::Cluster(cluster) = self else { unreachable!() };
+        cluster.now_ns += 60_000_000_000;
+        cluster.replica.handle_timeout(cluster.now_ns);
+        cluster.run().unwrap();
     }
 
     /// Writes what a broker writes at a clean shutdown.
@@ -556,7 +556,7 @@ impl Journal {
                 engine.mark_shutdown();
                 engine.sync(system::now()).unwrap();
             }
-            Self::Shared(_) => {
+            Self::Cluster(_) => {
                 _ = self.write(&[Command::SetRegister { name: "broker/1", value: None }]);
             }
         }
@@ -794,7 +794,7 @@ impl Workload {
     fn produce(&mut self, journal: &mut Journal) -> u64 {
         let padding = match (self.entries / 12 % 2, &*journal) {
             (1, Journal::Disk(_)) => 100,
-            (1, Journal::Shared(_)) if self.entries.is_multiple_of(3) => 33_000,
+            (1, Journal::Cluster(_)) if self.entries.is_multiple_of(3) => 33_000,
             _ => 4,
         };
         let mut appends = Vec::new();
