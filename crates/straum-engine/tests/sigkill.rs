@@ -9,6 +9,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use straum_engine::{Engine, Offset, Options, ReadBudget, system};
+use straum_test_scale::scaled_up;
 use tempfile::TempDir;
 
 /// The environment variable that passes the data directory to the child process.
@@ -44,7 +45,7 @@ fn append_until_killed() {
 fn acknowledged_writes_survive_sigkill() {
     let dir = TempDir::new().unwrap();
     let mut acknowledged = 0;
-    for _ in 0..5 {
+    for _ in 0..scaled_up(5) {
         let mut command = Command::new(env::current_exe().unwrap());
         command.args(["append_until_killed", "--nocapture"]).env(DATA_DIR_ENV, dir.path());
         let mut process = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();

@@ -528,6 +528,8 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use straum_test_scale::scaled;
+
     use super::*;
     use crate::command::Command;
     use crate::sorted::state_items::{put_share_partition, restore_items};
@@ -604,7 +606,7 @@ mod tests {
         let mut buffer = Vec::new();
         let mut successes = 0;
         apply(&mut state, ShareAction::Seek { offset: 0, if_absent: true });
-        for _ in 0..30_000 {
+        for _ in 0..scaled(30_000) {
             let session = rng.u64(..2);
             let has_dead_letter_queue = rng.bool();
             let rules =
@@ -672,7 +674,7 @@ mod tests {
             assert_eq!(restored.shares.get(key), Some(share));
             assert_eq!(restored.in_flight_index(), state.in_flight_index());
         }
-        assert!(successes > 2_000, "only {successes} commands succeeded");
+        assert!(successes > scaled(2_000), "only {successes} commands succeeded");
     }
 
     #[test]

@@ -219,6 +219,7 @@ impl<K: Ord + Clone, V: Clone + Footprint<K>> SnapshotMap<K, V> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use straum_test_scale::scaled;
 
     use super::*;
 
@@ -248,6 +249,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(scaled(256)))]
+
         /// Compares the map with a `BTreeMap` model, and the snapshot with a clone of that model. A
         /// partially released snapshot is not read.
         #[test]

@@ -206,6 +206,8 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use straum_test_scale::scaled;
+
     use crate::chunk::PayloadLocation;
     use crate::command::partition_log::partition_log;
     use crate::command::share::{
@@ -221,7 +223,7 @@ mod tests {
     fn maintained_indexes_match_rebuilt_indexes() {
         let mut state = State::default();
         let mut rng = fastrand::Rng::with_seed(1);
-        for step in 0..20_000 {
+        for step in 0..scaled(20_000) {
             let id = rng.u8(..2);
             let producer = rng.u8(..2);
             let register = ["topic/a", "topic/b"][usize::from(id)];

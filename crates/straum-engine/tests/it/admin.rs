@@ -1,5 +1,5 @@
 //! Tests of `admin`: a campaign that damages every file of a journal in every way, and copies
-//! between directories and buckets. `STRAUM_SEEDS` sets the number of journals in the campaign.
+//! between directories and buckets. The test scale sets the number of journals in the campaign.
 
 #![allow(clippy::print_stdout, reason = "a failing test shows the last case that it printed")]
 
@@ -16,6 +16,7 @@ use straum_engine::{
     Outcome, ProducerEpoch, ProducerSequence, ReadBudget, ShareAction, ShareCommand, ShareRanges,
     TransactionEnd, TransactionalProducer, Transition, system,
 };
+use straum_test_scale::scaled;
 
 use crate::shares;
 
@@ -156,7 +157,10 @@ fn check_corrupt(
             let is_hidden = expected.committed.contains(key) && !repaired.committed.contains(key);
             let is_delayed = may_stay_open
                 && !report.lost_entries.is_empty()
-                && journal.engine().bounds(log).is_some_and(|bounds| bounds.last_stable_offset <= *offset);
+                && journal
+                    .engine()
+                    .bounds(log)
+                    .is_some_and(|bounds| bounds.last_stable_offset <= *offset);
             assert!(is_lost || !is_hidden || is_delayed, "{key:?} is hidden: {report:?}");
         }
     }
@@ -177,7 +181,7 @@ fn check_corrupt(
 }
 
 fn run_campaign(is_bucket: bool) {
-    let seeds = std::env::var("STRAUM_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
+    let seeds = u64::from(scaled(1));
     let mut verdicts = BTreeMap::new();
     for seed in 0..seeds {
         let mut rng = fastrand::Rng::with_seed(seed);
@@ -236,7 +240,7 @@ fn campaign_on_bucket() {
 /// Several files are corrupt at once, so that the journal cannot make up for a segment.
 #[test]
 fn campaign_with_several_corrupt_files() {
-    let seeds: u64 = std::env::var("STRAUM_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
+    let seeds = u64::from(scaled(1));
     for (seed, is_bucket) in (0..seeds).flat_map(|seed| [(seed, false), (seed, true)]) {
         let mut rng = fastrand::Rng::with_seed(seed);
         let (location, mut journal, _) = populate(is_bucket, seed, 40 + rng.usize(..30));
@@ -268,8 +272,8 @@ fn campaign_with_several_corrupt_files() {
 
 #[test]
 fn campaign_with_retries_and_lost_entries() {
-    let seeds: u64 = std::env::var("STRAUM_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
-    for seed in 0..10 * seeds {
+    let seeds = u64::from(scaled(10));
+    for seed in 0..seeds {
         let (location, mut journal, mut workload) = populate(true, seed, 0);
         workload.run_with_retries(&mut journal, 12);
         let expected = journal.contents();
@@ -290,7 +294,7 @@ fn campaign_with_retries_and_lost_entries() {
 /// Compactions and truncations take effect in segments before those that their entries belong to.
 #[test]
 fn campaign_with_compaction() {
-    let seeds: u64 = std::env::var("STRAUM_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
+    let seeds = u64::from(scaled(1));
     // Seed 96 loses the end of a transaction, and only a rewritten segment shows that.
     for seed in (0..seeds + 2).chain([96]).collect::<BTreeSet<_>>() {
         let mut rng = fastrand::Rng::with_seed(seed);
@@ -315,8 +319,9 @@ fn campaign_with_compaction() {
             journal.shut_down();
             let expected = journal.contents();
             let intact = location.files();
-            let newest =
-                |kind, count| intact.iter().rev().filter(move |(name, _)| name.contains(kind)).take(count);
+            let newest = |kind, count| {
+                intact.iter().rev().filter(move |(name, _)| name.contains(kind)).take(count)
+            };
             let newest = (newest(".wal", 1).chain(newest(".sorted", 1)))
                 .chain(newest("entry/", 5).skip(1).chain(newest("segment/", 1)));
             for (name, bytes) in newest.filter(|_| step > 4) {
@@ -342,7 +347,7 @@ fn campaign_with_compaction() {
 /// also has the files that this run has deleted.
 #[test]
 fn campaign_on_backups() {
-    let seeds: u64 = std::env::var("STRAUM_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
+    let seeds = u64::from(scaled(1));
     for seed in 0..seeds {
         let (source, mut journal, mut workload) = populate(false, seed, 0);
         let mut files = Files::new();
@@ -921,7 +926,8 @@ fn overlapping_repairs_do_not_upload_to_the_same_key() {
     slow.fail_after_writes(2); // An anchor and a segment.
     try_repair(&slow).unwrap_err();
     let is_late = |name: &String| name.starts_with("segment/") && !files.contains_key(name);
-    let (late, stored): (Files, Files) = slow.files().into_iter().partition(|(name, _)| is_late(name));
+    let (late, stored): (Files, Files) =
+        slow.files().into_iter().partition(|(name, _)| is_late(name));
 
     let overtaking = Location::new(true, &stored);
     repair(&overtaking);
@@ -938,12 +944,13 @@ fn copy_reports_corruption_although_its_source_keeps_growing() {
     journal.append(&topic_log(1, 0), b"p0");
     journal.append(&topic_log(2, 1), b"p0 corrupt");
     (0..150).for_each(|_| _ = journal.append(&topic_log(1, 0), b"p0"));
-    let (name, mut bytes, pos) = (source.files().into_iter().filter(|(name, _)| name.contains(".sorted")))
-        .find_map(|(name, bytes)| {
-            let pos = bytes.windows(7).position(|window| window == b"corrupt")?;
-            Some((name, bytes, pos))
-        })
-        .unwrap();
+    let (name, mut bytes, pos) =
+        (source.files().into_iter().filter(|(name, _)| name.contains(".sorted")))
+            .find_map(|(name, bytes)| {
+                let pos = bytes.windows(7).position(|window| window == b"corrupt")?;
+                Some((name, bytes, pos))
+            })
+            .unwrap();
     bytes[pos] ^= 1;
     std::fs::write(source.dir().join(name), bytes).unwrap();
     let writer = Mutex::new((journal, 0));
@@ -1086,7 +1093,10 @@ fn interrupted_repair_replays_the_entries_of_corrupt_segments_again() {
         journal.append(&topic_log(1, 0), b"p0");
     }
     let mut files = location.files();
-    files.iter_mut().filter(|(name, _)| name.starts_with("segment/")).for_each(|(_, bytes)| bytes.truncate(100));
+    files
+        .iter_mut()
+        .filter(|(name, _)| name.starts_with("segment/"))
+        .for_each(|(_, bytes)| bytes.truncate(100));
     check_interrupted_repairs(&files);
 }
 
@@ -2110,7 +2120,8 @@ fn missing_segment_adds_nothing_to_what_a_corrupt_copied_one_loses() {
     let losses = verify(&Location::new(true, &files)).losses;
     assert_eq!(losses.len(), 1);
 
-    files.remove(journal.listed_segments().iter().find(|name| !copied.contains_key(*name)).unwrap());
+    files
+        .remove(journal.listed_segments().iter().find(|name| !copied.contains_key(*name)).unwrap());
 
     assert_eq!(verify(&Location::new(true, &files)).losses, losses);
 }

@@ -17,6 +17,7 @@ use straum_engine::{
     Append, COMPACTED_PREFIX, Command, Offset, OffsetCommitMode, Outcome, ProducerSequence,
     Rejection, WalFlush, WriteBatch, partition_log,
 };
+use straum_test_scale::scaled;
 
 const GROUPS: [&str; 2] = ["", "g"];
 const TOPICS: [&str; 2] = ["topic/x", "topic/y"];
@@ -461,13 +462,8 @@ fn assert_same_state(actual: &ObservedState, expected: &ObservedState) {
     }
 }
 
-/// Returns the number of cases for each test, which is eight for each of `STRAUM_SEEDS`.
-fn cases() -> u32 {
-    8 * std::env::var("STRAUM_SEEDS").map_or(20, |seeds| seeds.parse().unwrap())
-}
-
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(cases()))]
+    #![proptest_config(ProptestConfig::with_cases(scaled(160)))]
 
     #[test]
     fn disk_engine_matches_model(

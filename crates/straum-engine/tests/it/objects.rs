@@ -2,8 +2,7 @@
 //! clock. It injects lost responses, requests delayed by minutes, duplicates, errors, pauses and
 //! crashes. Every acknowledged write must appear exactly once, at its offset, on every replica.
 //!
-//! A failing seed is printed. `STRAUM_SEED=n` runs only that seed, and `STRAUM_SEEDS=n` runs `n`
-//! seeds.
+//! A failing seed is printed. `STRAUM_SEED=n` runs only that seed.
 
 mod simulation;
 pub(crate) mod store;
@@ -14,14 +13,15 @@ use simulation::{FaultRates, Simulation};
 use store::InjectedBug;
 use straum_engine::replica::{ObjectLocation, ReplicaFailure};
 use straum_engine::{Append, Command, WriteBatch};
+use straum_test_scale::{scaled, scaled_up};
 
 use crate::common::{DELETE_TOPIC, PARTITIONS, PUT_TOPIC};
 
-fn seeds_to_run(default: u64) -> std::ops::Range<u64> {
-    let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    match (number("STRAUM_SEED"), number("STRAUM_SEEDS")) {
-        (Some(seed), _) => seed..seed + 1,
-        (None, count) => 0..count.unwrap_or(default),
+/// Returns the first `count` seeds, or only the seed that `STRAUM_SEED` names.
+fn seeds_to_run(count: u32) -> std::ops::Range<u64> {
+    match std::env::var("STRAUM_SEED").map(|text| text.parse::<u64>().unwrap()) {
+        Ok(seed) => seed..seed + 1,
+        Err(_) => 0..count.into(),
     }
 }
 
@@ -42,7 +42,7 @@ fn acknowledged_writes_survive_faults_and_replicas_agree() {
     let mut wasted_passes = 0;
     let mut ended = [0; 2];
     let mut rejections = [0; 3];
-    for seed in seeds_to_run(10) {
+    for seed in seeds_to_run(scaled_up(10)) {
         println!("seed {seed}");
         let sim = run_simulation(seed, None);
         sim.check_final_state().unwrap_or_else(|error| panic!("STRAUM_SEED={seed}: {error}"));
@@ -72,7 +72,7 @@ fn acknowledged_writes_survive_faults_and_replicas_agree() {
 
 #[test]
 fn replicas_with_a_small_segment_list_survive_faults() {
-    for seed in seeds_to_run(1) {
+    for seed in seeds_to_run(scaled(1)) {
         let faults = FaultRates { segment_list_bytes: 12_000, ..FaultRates::all() };
         let mut sim = Simulation::new(seed, faults);
         sim.run_for_ms(200_000);
@@ -127,8 +127,8 @@ fn sorting_backlog_admits_deletions_and_writes_that_may_use_the_reserve() {
     assert_eq!(sim.message_numbers(1, "a").len(), 1);
 }
 
-/// Shows that the checker can fail. With `STRAUM_SEEDS=n`, prints how many of the seeds detect each
-/// bug.
+/// Shows that the checker can fail. A higher test scale looks for more seeds that detect each bug.
+/// At scale 100, the test prints how many of all 100 seeds do.
 #[test]
 fn injected_bugs_are_detected() {
     for bug in [
@@ -146,7 +146,7 @@ fn injected_bugs_are_detected() {
             }));
             !matches!(result, Ok(Ok(())))
         };
-        let limit = if std::env::var_os("STRAUM_SEEDS").is_some() { usize::MAX } else { 1 };
+        let limit = scaled(1) as usize;
         let found = seeds_to_run(100).filter(is_detected).take(limit).count();
         println!("{bug:?} detected in {found} seeds");
         assert!(found > 0, "{bug:?} was not detected");

@@ -8,6 +8,7 @@ use fastrand::Rng;
 use straum_engine::files::simulated::SimulatedFileSystem;
 use straum_engine::files::{Directory, File, FileSystem, ReadFile};
 use straum_engine::{Engine, OpenError, Outcome};
+use straum_test_scale::scaled;
 
 use crate::common::{OwnedCommand, SimulatedEngine, now, open, options, try_open};
 
@@ -132,7 +133,7 @@ fn nearly_full_disk_writes_producer_state_without_base() {
 #[test]
 fn producer_state_survives_truncation_deletion_and_crashes() {
     let mut recoveries_with_base = 0;
-    for seed in 0..40 {
+    for seed in 0..u64::from(scaled(40)) {
         let files = SimulatedFileSystem::new(seed);
         let mut rng = Rng::with_seed(seed);
         let mut disk = open(&files, options(400));
@@ -164,5 +165,5 @@ fn producer_state_survives_truncation_deletion_and_crashes() {
             }
         }
     }
-    assert!(recoveries_with_base > 100, "{recoveries_with_base}");
+    assert!(recoveries_with_base > scaled(100) as usize, "{recoveries_with_base}");
 }

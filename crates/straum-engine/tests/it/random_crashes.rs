@@ -3,8 +3,8 @@
 //! step and also during recovery. Acknowledged writes must survive every time. The in-memory engine
 //! is the oracle, and each run is determined by its seed.
 //!
-//! `STRAUM_SEEDS=20000 cargo test --release -p straum-engine --test it random_crashes` runs more
-//! seeds.
+//! `STRAUM_TEST_SCALE=100 cargo test --release -p straum-engine --test it random_crashes` runs
+//! more seeds.
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -17,6 +17,7 @@ use fastrand::Rng;
 use straum_engine::files::FileSystem;
 use straum_engine::files::simulated::{DiskFault, SimulatedFileSystem};
 use straum_engine::{COMPACTED_PREFIX, Engine, OpenError, RegisterVersion, Rejection};
+use straum_test_scale::scaled;
 
 const LOGS: [&str; 4] = ["a", PARTITIONS[0], "c", PARTITIONS[1]];
 
@@ -280,8 +281,7 @@ impl CrashScenario {
 
 #[test]
 fn acknowledged_writes_survive_repeated_crashes() {
-    let seeds = std::env::var("STRAUM_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
-    let seeds = seeds.unwrap_or(200);
+    let seeds = u64::from(scaled(200));
     let mut crashes = 0;
     for seed in 0..seeds {
         crashes +=

@@ -3,6 +3,7 @@
 use crate::common::{SimulatedEngine, now, open, options};
 use straum_engine::files::simulated::SimulatedFileSystem;
 use straum_engine::{Append, Command, Offset, ReadBudget, SearchPlan, SearchTarget};
+use straum_test_scale::scaled;
 
 /// Returns the offset, timestamp and size of every payload of a log.
 fn payload_summaries(engine: &SimulatedEngine, log: &str) -> Vec<(Offset, u64, u64)> {
@@ -63,9 +64,10 @@ fn compact_first_half(engine: &mut SimulatedEngine, log: &str) {
 fn search_matches_linear_scan() {
     let mut rng = fastrand::Rng::with_seed(7);
     let mut on_disk = 0;
-    for seed in 0..12 {
+    for seed in 0..u64::from(scaled(12)) {
         let files = SimulatedFileSystem::new(seed);
-        let segment_bytes = if seed % 2 == 0 { 60_000 } else { 600_000 }; // One chunk per log in each file, or many.
+        // One chunk per log in each file, or many.
+        let segment_bytes = if seed % 2 == 0 { 60_000 } else { 600_000 };
         let mut engine = open(&files, options(segment_bytes));
         for step in 0..6_000_u64 {
             let log = ["a", "b", "c"][rng.usize(..3)];
@@ -104,7 +106,7 @@ fn search_matches_linear_scan() {
             }
         }
     }
-    assert!(on_disk > 1_000, "{on_disk}");
+    assert!(on_disk > scaled(1_000), "{on_disk}");
 }
 
 /// The size of truncated payloads in a segment is interpolated, and here that is far too much.

@@ -7,6 +7,7 @@ use straum_engine::{
     Command, DeadLetters, DeliveryRules, Engine, LockSelector, Outcome, ShareAction, ShareCommand,
     SharePartition, ShareRanges, Transition,
 };
+use straum_test_scale::scaled;
 
 use crate::common::{DELETE_TOPIC, PARTITIONS, PUT_TOPIC, now, open, options};
 
@@ -64,7 +65,9 @@ fn crash_keeps_a_prefix_of_the_commands_with_exactly_its_dead_letters() {
     let mut durable = Engine::in_memory();
     let mut buffer = Vec::new();
     let mut changes = 0;
-    for step in 0..3_000 {
+    // Each round of 1,000 steps creates the topic first, and deletes it last.
+    let rounds = scaled(3);
+    for step in 0..1_000 * rounds {
         let log = PARTITIONS[rng.usize(..2)];
         let command = match step % 1_000 {
             0 => PUT_TOPIC,
@@ -88,7 +91,8 @@ fn crash_keeps_a_prefix_of_the_commands_with_exactly_its_dead_letters() {
         assert_eq!(observe(&engine), observe(&durable), "after {command:?}");
         changes += u32::from(matches!(outcome, Outcome::RecordsChanged { .. }));
     }
-    assert!(changes > 500 && engine.bounds("dlq").is_some(), "only {changes} commands succeeded");
+    assert!(3 * changes > 500 * rounds, "only {changes} commands succeeded");
+    assert!(engine.bounds("dlq").is_some());
     assert_eq!(engine.share_partitions_from("", "").count(), 0, "the topic is deleted");
 }
 

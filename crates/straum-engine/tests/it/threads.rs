@@ -8,6 +8,7 @@ use std::thread;
 use crate::common::{GROUPS, now, open, options, read_from, try_observe};
 use straum_engine::files::simulated::{DiskFault, SimulatedFileSystem};
 use straum_engine::{Options, Rejection, WalFlush};
+use straum_test_scale::scaled_stride;
 
 /// Returns options with small segments, so that the payloads fill many and they get sorted.
 fn small_segment_options() -> Options {
@@ -103,7 +104,8 @@ fn pending_flushes_write_nothing_after_failure() {
 /// one in flight.
 #[test]
 fn crash_during_concurrent_flushes_preserves_acknowledged_writes() {
-    for seed in 0..300 {
+    // The seed is also the step at which the disk crashes.
+    for seed in (0..300).step_by(scaled_stride(1)) {
         let files = SimulatedFileSystem::new(seed);
         let mut engine = open(&files, small_segment_options());
         files.fail_step(files.step_count() + seed, DiskFault::Crash);

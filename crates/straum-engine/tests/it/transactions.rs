@@ -3,8 +3,8 @@
 //! match the in-memory engine, and a read-committed reader must see every committed transaction
 //! completely and in order.
 //!
-//! `STRAUM_SEEDS=20000 cargo test --release -p straum-engine --test it transactions` runs more
-//! seeds.
+//! `STRAUM_TEST_SCALE=100 cargo test --release -p straum-engine --test it transactions` runs
+//! more seeds.
 
 use std::collections::BTreeMap;
 
@@ -15,6 +15,7 @@ use straum_engine::{
     Append, Command, Engine, Offset, OffsetCommitMode, Outcome, ProducerEpoch, ProducerSequence,
     ReadBudget, ReadError, TransactionEnd, TransactionParticipant, TransactionalProducer,
 };
+use straum_test_scale::scaled;
 
 use crate::common::{
     DELETE_TOPIC, OwnedCommand, PARTITIONS, PUT_TOPIC, SimulatedEngine, now, open, options,
@@ -354,9 +355,8 @@ impl TransactionScenario {
 
 #[test]
 fn read_committed_sees_each_transaction_atomically() {
-    let seeds = std::env::var("STRAUM_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
     let mut ended_transactions = 0;
-    for seed in 0..seeds.unwrap_or(200) {
+    for seed in 0..u64::from(scaled(200)) {
         let mut scenario = TransactionScenario::new(seed);
         scenario.apply(&PUT_TOPIC);
         for _ in 0..scenario.rng.u32(50..400) {
@@ -375,7 +375,7 @@ fn read_committed_sees_each_transaction_atomically() {
         }
         ended_transactions += scenario.ended_transactions;
     }
-    assert!(ended_transactions > 1_000, "{ended_transactions}");
+    assert!(ended_transactions > scaled(1_000) as usize, "{ended_transactions}");
 }
 
 /// A sorted segment stores a log's start offset as of the time the log is written out, while

@@ -157,7 +157,13 @@ impl Bucket for MemoryBucket {
             return Ok(positions.map(|_| StoredEntry::Corrupt).collect());
         }
         let get = |position| match self.get(ObjectLocation::Entry(position)) {
-            _ if self.hidden_entry.lock().unwrap().take_if(|hidden| *hidden == position).is_some() => {
+            _ if self
+                .hidden_entry
+                .lock()
+                .unwrap()
+                .take_if(|hidden| *hidden == position)
+                .is_some() =>
+            {
                 StoredEntry::Absent
             }
             Ok(bytes) if entry_checksum(&bytes, position).is_ok() => StoredEntry::Found(bytes),
@@ -404,7 +410,8 @@ impl Contents {
     pub(super) fn is_committed(&self, key: &Key) -> bool {
         let [b'd', producer, ..] = self.payloads[key][..] else { return true };
         let later = self.payloads.range(key.clone()..(key.0.clone(), u64::MAX));
-        let mut roles = later.filter(|(_, payload)| payload[1] == producer).map(|(_, payload)| payload[0]);
+        let mut roles =
+            later.filter(|(_, payload)| payload[1] == producer).map(|(_, payload)| payload[0]);
         self.committed.contains(key) || roles.find(|role| b"ac".contains(role)) == Some(b'c')
     }
 }
