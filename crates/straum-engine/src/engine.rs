@@ -46,7 +46,7 @@ enum Storage<F: FileSystem> {
     Memory,
     Disk(Box<DiskStorage<F>>),
     /// A store shared by many replicas, from which older payloads are read.
-    Shared(Arc<ObjectColdStorage>),
+    Cluster(Arc<ObjectColdStorage>),
 }
 
 impl Engine {
@@ -59,13 +59,13 @@ impl Engine {
 /// Methods for replicas of a cluster journal.
 impl Engine {
     /// Creates an engine from a state whose older payloads are in object storage.
-    pub(crate) fn shared(state: State, object_storage: ObjectColdStorage) -> Self {
-        Self::new(state, Storage::Shared(Arc::new(object_storage)))
+    pub(crate) fn in_cluster(state: State, object_storage: ObjectColdStorage) -> Self {
+        Self::new(state, Storage::Cluster(Arc::new(object_storage)))
     }
 
     /// Replaces the storage from which older payloads are read.
     pub(crate) fn set_object_storage(&mut self, object_storage: ObjectColdStorage) {
-        self.storage = Storage::Shared(Arc::new(object_storage));
+        self.storage = Storage::Cluster(Arc::new(object_storage));
     }
 
     pub(crate) fn state(&self) -> &State {
@@ -252,7 +252,7 @@ impl<F: FileSystem> Engine<F> {
     fn prepare_sync(&mut self) -> Result<(PendingSync, Option<WalFlush<F>>), JournalFailure> {
         let flush = match &mut self.storage {
             Storage::Disk(disk) => Some(disk.begin_sync()?),
-            Storage::Memory | Storage::Shared(_) => None,
+            Storage::Memory | Storage::Cluster(_) => None,
         };
         let ops = flush.as_ref().map_or(0, |flush| flush.ops);
         Ok((PendingSync { number: self.state.logs.begin_sync(), ops }, flush))
@@ -273,7 +273,7 @@ impl<F: FileSystem> Engine<F> {
     fn wait_for_disk(&mut self, sync: PendingSync) -> Result<(), JournalFailure> {
         match &mut self.storage {
             Storage::Disk(disk) => disk.finish_sync(sync.ops),
-            Storage::Memory | Storage::Shared(_) => Ok(()),
+            Storage::Memory | Storage::Cluster(_) => Ok(()),
         }
     }
 
@@ -301,7 +301,7 @@ impl<F: FileSystem> Engine<F> {
     ) -> Result<(), JournalFailure> {
         match &mut self.storage {
             Storage::Disk(disk) => disk.run_maintenance(&mut self.state, &should_stop),
-            Storage::Memory | Storage::Shared(_) => Ok(()),
+            Storage::Memory | Storage::Cluster(_) => Ok(()),
         }
     }
 
@@ -314,7 +314,7 @@ impl<F: FileSystem> Engine<F> {
     pub fn verify_end(&mut self) -> Result<(), JournalFailure> {
         match &mut self.storage {
             Storage::Disk(disk) => disk.verify_end(),
-            Storage::Memory | Storage::Shared(_) => Ok(()),
+            Storage::Memory | Storage::Cluster(_) => Ok(()),
         }
     }
 
@@ -337,7 +337,7 @@ impl<F: FileSystem> Engine<F> {
     pub fn unsynced_bytes(&self) -> usize {
         match &self.storage {
             Storage::Disk(disk) => disk.unsynced_bytes(),
-            Storage::Memory | Storage::Shared(_) => 0,
+            Storage::Memory | Storage::Cluster(_) => 0,
         }
     }
 
@@ -351,7 +351,7 @@ impl<F: FileSystem> Engine<F> {
     pub fn disk_full_reason(&self) -> Option<&str> {
         match &self.storage {
             Storage::Disk(disk) => disk.full_reason(),
-            Storage::Memory | Storage::Shared(_) => None,
+            Storage::Memory | Storage::Cluster(_) => None,
         }
     }
 
@@ -359,7 +359,7 @@ impl<F: FileSystem> Engine<F> {
     pub fn take_read_errors(&mut self) -> Vec<ReadError> {
         match &mut self.storage {
             Storage::Disk(disk) => disk.take_read_errors(),
-            Storage::Memory | Storage::Shared(_) => Vec::new(),
+            Storage::Memory | Storage::Cluster(_) => Vec::new(),
         }
     }
 
@@ -368,7 +368,7 @@ impl<F: FileSystem> Engine<F> {
     pub fn take_warnings(&mut self) -> Vec<String> {
         match &mut self.storage {
             Storage::Disk(disk) => disk.take_warnings(),
-            Storage::Memory | Storage::Shared(_) => Vec::new(),
+            Storage::Memory | Storage::Cluster(_) => Vec::new(),
         }
     }
 }

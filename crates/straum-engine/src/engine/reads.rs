@@ -191,7 +191,7 @@ impl<F: FileSystem> Engine<F> {
         }
         budget.spend(log_budget.spent_bytes());
         Some(match &self.storage {
-            Storage::Shared(object_storage) => ReadPlan::with_refs(object_storage, payloads),
+            Storage::Cluster(object_storage) => ReadPlan::with_refs(object_storage, payloads),
             Storage::Disk(disk) if payloads.has_wal_refs() => {
                 ReadPlan::with_refs(&disk.wal_refs, payloads)
             }
@@ -280,7 +280,7 @@ impl<F: FileSystem> Engine<F> {
         match &self.storage {
             Storage::Memory => None,
             Storage::Disk(disk) => Some(disk.cold_storage()),
-            Storage::Shared(object_storage) => Some(Arc::clone(object_storage) as _),
+            Storage::Cluster(object_storage) => Some(Arc::clone(object_storage) as _),
         }
     }
 

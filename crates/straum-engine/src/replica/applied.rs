@@ -52,7 +52,7 @@ impl AppliedState {
         limits: FreezeThresholds,
     ) -> Self {
         let cold_storage = ObjectColdStorage::new(Arc::clone(&object_store));
-        let engine = Engine::shared(State::default(), cold_storage);
+        let engine = Engine::in_cluster(State::default(), cold_storage);
         Self::from_snapshot(
             engine,
             JournalEnd::default(),

@@ -55,7 +55,7 @@ pub(super) struct RequestBuffer {
     flushed_at_ns: Option<u64>,
     /// The time of the last entry with requests from another replica. All replicas see it at about
     /// the same time.
-    shared_entry_at_ns: Option<u64>,
+    multi_replica_entry_at_ns: Option<u64>,
     /// Flushed requests that are waiting for their upload or for earlier requests.
     flushed: VecDeque<BufferedRequests>,
     /// The number of data objects created so far.
@@ -93,7 +93,7 @@ impl RequestBuffer {
             linger_ns,
             open: BufferedRequests::default(),
             flushed_at_ns: None,
-            shared_entry_at_ns: None,
+            multi_replica_entry_at_ns: None,
             flushed: VecDeque::new(),
             object_count: 0,
             buffered_bytes: 0,
@@ -202,7 +202,8 @@ impl RequestBuffer {
 
     /// Returns the time at which all replicas flush, if the last entry had requests from several.
     fn synchronized_flush_at_ns(&self) -> u64 {
-        self.shared_entry_at_ns.map_or(0, |at_ns| at_ns + self.linger_ns - self.forward_margin_ns())
+        self.multi_replica_entry_at_ns
+            .map_or(0, |at_ns| at_ns + self.linger_ns - self.forward_margin_ns())
     }
 
     fn forward_margin_ns(&self) -> u64 {
@@ -216,19 +217,15 @@ impl RequestBuffer {
 
     /// Records an entry with requests from another replica.
     pub(super) fn record_multi_replica_entry(&mut self, now_ns: u64) {
-        self.shared_entry_at_ns = Some(now_ns).filter(|_| !self.profile.has_database());
+        self.multi_replica_entry_at_ns = Some(now_ns).filter(|_| !self.profile.has_database());
     }
 
     /// Returns the earliest time at which the next entry can include the buffered requests of all
     /// replicas.
     pub(super) fn earliest_entry_at_ns(&self, now_ns: u64) -> u64 {
-        let shared_flush_at_ns = self.synchronized_flush_at_ns();
+        let flush_at_ns = self.synchronized_flush_at_ns();
         let forward_margin_ns = self.forward_margin_ns();
-        if now_ns + forward_margin_ns < shared_flush_at_ns {
-            0
-        } else {
-            shared_flush_at_ns + forward_margin_ns
-        }
+        if now_ns + forward_margin_ns < flush_at_ns { 0 } else { flush_at_ns + forward_margin_ns }
     }
 
     fn can_upload(&self) -> bool {

@@ -61,7 +61,7 @@ impl Snapshot {
         );
         let cold_storage = segments.resume_from(&mut state, sorted);
         let cold_storage = cold_storage.ok_or(OpenError::Corrupt { file: name, byte: 0 })?;
-        let engine = Engine::shared(state, cold_storage);
+        let engine = Engine::in_cluster(state, cold_storage);
         let applied = AppliedState::from_snapshot(engine, sorted.end(), segments);
         Ok(Some(Self { identity: sorted.header.journal_id, applied }))
     }

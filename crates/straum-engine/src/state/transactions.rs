@@ -205,7 +205,7 @@ impl State {
 
     /// Returns the copy of a transactional id that all indexes share. An id may be long, and a
     /// transaction refers to it once for each of its logs.
-    fn shared_id(&self, id: &str) -> Arc<str> {
+    fn interned_id(&self, id: &str) -> Arc<str> {
         self.transactions.get_key_value(id).map_or_else(|| id.into(), |(id, _)| Arc::clone(id))
     }
 
@@ -256,7 +256,7 @@ impl State {
 
     /// Replaces the state of a transactional id with one that has no open transaction.
     fn put_transaction(&mut self, id: &str, next: Transaction) {
-        let id = self.shared_id(id);
+        let id = self.interned_id(id);
         if let Some(current) = self.transactions.get(&id) {
             self.idle_transactions.remove(&(current.updated_at_ms, Arc::clone(&id)));
             if current.producer.id != next.producer.id {
@@ -299,7 +299,7 @@ impl State {
         if let Some(rejection) = current.check_producer(issuer.producer, issuer.transaction) {
             return rejection;
         }
-        let id = self.shared_id(issuer.transactional_id);
+        let id = self.interned_id(issuer.transactional_id);
         if let Some(open) = self.get_or_open_transaction(&id)
             && open.participants.insert(participant_key(participant))
         {
@@ -402,7 +402,7 @@ impl State {
         let version = self.last_version;
         let key: Box<[u8]> = offset_key(group, log).into();
         let stored_offset = StoredOffset { offset, metadata: metadata.into(), time_ms: now_ms };
-        let id = self.shared_id(issuer.transactional_id);
+        let id = self.interned_id(issuer.transactional_id);
         if let Some(open) = self.get_or_open_transaction(&id) {
             let replaced = open.staged.insert(key.clone(), (version, stored_offset));
             let order = self.staged.entry(key.clone()).or_default();
@@ -457,7 +457,7 @@ impl State {
         if let Err(outcome) = check {
             return outcome;
         }
-        let shared_id = self.shared_id(id);
+        let interned_id = self.interned_id(id);
         let Some(current) = self.transactions.get_mut(id) else { return Outcome::UnknownProducer };
         let mut ended = Transaction {
             participants: mem::take(&mut current.participants),
@@ -473,13 +473,19 @@ impl State {
             for (_, log) in
                 mem::take(&mut ended.participants).iter().filter(|(is_group, _)| !is_group)
             {
-                self.topics.participants.remove(log, || (Arc::clone(&shared_id), log.clone()));
+                self.topics.participants.remove(log, || (Arc::clone(&interned_id), log.clone()));
             }
             for (slot, (log_id, first_offset)) in mem::take(&mut ended.logs) {
                 self.write_transaction_marker(slot, log_id, first_offset, end);
             }
             for (key, (version, stored_offset)) in mem::take(&mut ended.staged) {
-                self.resolve_staged_offset(&shared_id, &key, version, stored_offset, end.is_commit);
+                self.resolve_staged_offset(
+                    &interned_id,
+                    &key,
+                    version,
+                    stored_offset,
+                    end.is_commit,
+                );
             }
         } else {
             ended.was_committed = Some(false);
