@@ -5,19 +5,23 @@
 //! first, with the high bit set on every byte but the last. Signed integers are zigzag-encoded
 //! first: 0, -1, 1, -2 become 0, 1, 2, 3.
 
+/// The bit of a varint's byte that says that another byte follows.
+pub(crate) const VARINT_CONTINUES: u8 = 0x80;
+
 /// Appends a varint: 1 to 10 bytes.
 #[inline]
 #[expect(clippy::cast_possible_truncation, reason = "seven bits are taken at a time")]
 pub(crate) fn put_varint(mut number: u64, out: &mut Vec<u8>) {
-    while number >= 0x80 {
-        out.push(number as u8 | 0x80);
+    while number >= u64::from(VARINT_CONTINUES) {
+        out.push(number as u8 | VARINT_CONTINUES);
         number >>= 7;
     }
     out.push(number as u8);
 }
 
 pub(crate) fn varint_len(number: u64) -> usize {
-    ((64 - (number | 1).leading_zeros()) as usize).div_ceil(7)
+    let significant_bits = u64::BITS - (number | 1).leading_zeros();
+    (significant_bits as usize).div_ceil(7)
 }
 
 /// Appends the difference between two timestamps as a signed varint.
@@ -29,6 +33,10 @@ fn zigzag(difference: u64) -> u64 {
     (difference << 1) ^ 0_u64.wrapping_sub(difference >> 63)
 }
 
+fn unzigzag(number: u64) -> u64 {
+    (number >> 1) ^ 0_u64.wrapping_sub(number & 1)
+}
+
 /// Appends `bytes`, prefixed with their length as a varint.
 pub(crate) fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
     put_varint(bytes.len() as u64, out);
@@ -38,6 +46,15 @@ pub(crate) fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
 /// Returns the number of bytes that [`put_bytes`] appends for a slice of `length` bytes.
 pub(crate) fn length_prefixed_len(length: usize) -> usize {
     varint_len(length as u64) + length
+}
+
+/// Copies `fields` back to back to the start of `out`, which must be large enough.
+pub(crate) fn write_fields(fields: &[&[u8]], mut out: &mut [u8]) {
+    for field in fields {
+        let (target, rest) = out.split_at_mut(field.len());
+        target.copy_from_slice(field);
+        out = rest;
+    }
 }
 
 /// A cursor over a byte slice. Each method consumes one value from the front, and returns `None` if
@@ -79,7 +96,7 @@ impl<'a> ByteReader<'a> {
     #[inline]
     pub(crate) fn varint(&mut self) -> Option<u64> {
         match self.0.split_first() {
-            Some((&byte, rest)) if byte < 0x80 => {
+            Some((&byte, rest)) if byte < VARINT_CONTINUES => {
                 self.0 = rest;
                 Some(byte.into())
             }
@@ -91,12 +108,13 @@ impl<'a> ByteReader<'a> {
         let mut number = 0;
         for shift in (0..64).step_by(7) {
             let byte = self.byte()?;
-            let bits = u64::from(byte & 0x7f);
-            if (bits << shift) >> shift != bits {
+            let bits = u64::from(byte & !VARINT_CONTINUES);
+            let overflows = (bits << shift) >> shift != bits;
+            if overflows {
                 return None;
             }
             number |= bits << shift;
-            if byte < 0x80 {
+            if byte < VARINT_CONTINUES {
                 return Some(number);
             }
         }
@@ -116,8 +134,7 @@ impl<'a> ByteReader<'a> {
 
     /// Reads a timestamp that is encoded as a delta from `from`.
     pub(crate) fn timestamp_from_delta(&mut self, from: u64) -> Option<u64> {
-        let number = self.varint()?;
-        Some(from.wrapping_add((number >> 1) ^ 0_u64.wrapping_sub(number & 1)))
+        Some(from.wrapping_add(unzigzag(self.varint()?)))
     }
 
     /// Reads a length-prefixed byte string, as written by [`put_bytes`].

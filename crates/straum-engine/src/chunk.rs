@@ -29,12 +29,12 @@ use std::ops::Range;
 
 use self::budget::LogBudget;
 use self::frames::{
-    ChunkPayloadIter, Frame, MAX_FRAME_HEADER_BYTES, OwnedFrames, Payload, put_long_frame_header,
-    read_frame,
+    ChunkPayloadIter, Frame, LONG_FRAME_FLAG, MAX_FRAME_HEADER_BYTES, OwnedFrames, Payload,
+    put_long_frame_header, read_frame,
 };
 use self::thin_vec::ThinVec;
 use self::threshold::{PayloadMatch, SearchThreshold};
-use crate::bytes::{ByteReader, put_varint};
+use crate::bytes::{ByteReader, VARINT_CONTINUES, put_varint};
 use crate::offset::{Offset, Position};
 
 /// The maximum size of a chunk's frames, unless the chunk is a single oversized payload. It is
@@ -51,6 +51,10 @@ const SHORT_FRAME_HEADER_BYTES: usize = 5;
 /// The size below which a chunk grows by only one payload at a time. With a million logs, most
 /// chunks stay small.
 const SMALL_CHUNK_BYTES: usize = 128;
+
+/// Heap allocations are multiples of this size, including [`ALLOCATOR_OVERHEAD_BYTES`].
+const ALLOCATION_STEP_BYTES: usize = 16;
+const ALLOCATOR_OVERHEAD_BYTES: usize = 8;
 
 /// Zero or more consecutive payloads of one log.
 #[derive(Clone, Debug, Default)]
@@ -69,9 +73,11 @@ pub(crate) struct Chunk {
 /// A frame boundary in a chunk, with running totals over the preceding frames.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ChunkCursor {
+    /// The byte position in the chunk's frames.
     pub(crate) pos: u32,
     pub(crate) offsets: u32,
     pub(crate) payloads: u32,
+    /// The total size of the payloads, wherever they are stored.
     pub(crate) bytes: u32,
     /// The timestamp of the preceding payload, in Unix milliseconds.
     pub(crate) time_ms: u64,
@@ -118,6 +124,7 @@ pub(crate) struct WalRef {
 impl WalRef {
     pub(crate) fn encode(&self) -> [u8; 16] {
         let WalLocation { pos, crc } = self.location;
+        // The segment (8), the position (4) and the checksum (4), each little-endian.
         (u128::from(self.segment) | u128::from(pos) << 64 | u128::from(crc) << 96).to_le_bytes()
     }
 
@@ -267,7 +274,9 @@ impl Chunk {
         };
         let required = length + header_bytes + payload_bytes;
         let capacity = if length == 0 || required < SMALL_CHUNK_BYTES {
-            (required + 7) / 16 * 16 + 8 // Allocations are multiples of 16 bytes, 8 of them overhead.
+            // Use all of the allocation that `required` bytes take anyway.
+            (required + ALLOCATOR_OVERHEAD_BYTES).next_multiple_of(ALLOCATION_STEP_BYTES)
+                - ALLOCATOR_OVERHEAD_BYTES
         } else {
             required.next_power_of_two()
         };
@@ -276,7 +285,8 @@ impl Chunk {
 
     /// Releases the unused capacity of a full chunk.
     pub(crate) fn shrink(&mut self) {
-        self.frames.shrink_to(self.frames.len() + 2 * MAX_FRAME_HEADER_BYTES); // The allocator cannot reuse a smaller remainder.
+        // Keep a little capacity, because the allocator cannot reuse a smaller remainder.
+        self.frames.shrink_to(self.frames.len() + 2 * MAX_FRAME_HEADER_BYTES);
         self.index.shrink_to_fit();
     }
 
@@ -302,7 +312,8 @@ impl Chunk {
         &self.frames
     }
 
-    /// Returns the reference, if that is all that this chunk of a journal on disk holds.
+    /// For a journal on disk: returns the reference, if the chunk holds one instead of a payload.
+    /// A reference is always alone in its chunk.
     pub(crate) fn wal_ref(&self) -> Option<WalRef> {
         let mut payloads = self.payloads(&self.start_cursor(), &self.end);
         let (payload, object_size) = payloads.next_with_object_size()?;
@@ -347,7 +358,8 @@ impl Chunk {
         let mut max_time_ms = 0;
         while let Some(payload) = self.next_payload(&mut cursor) {
             max_time_ms = max_time_ms.max(payload.time_ms);
-            self.skip_short_frames(&mut cursor, u64::MAX); // These share the timestamp.
+            // A short frame repeats the timestamp before it, so it cannot raise the maximum.
+            self.skip_short_frames(&mut cursor, u64::MAX);
         }
         max_time_ms
     }
@@ -426,7 +438,7 @@ impl Chunk {
         let before = remaining;
         while remaining > 0
             && let Some(header) = self.frames.get(pos)
-            && header & 0x81 == 0
+            && header & (VARINT_CONTINUES | LONG_FRAME_FLAG) == 0
         {
             pos += 1 + usize::from(header >> 1);
             remaining -= 1;
@@ -434,6 +446,7 @@ impl Chunk {
         let payloads = (before - remaining) as u32;
         cursor.offsets += payloads;
         cursor.payloads += payloads;
+        // Each skipped frame is one header byte and its payload.
         cursor.bytes += pos as u32 - cursor.pos - payloads;
         cursor.pos = pos as u32;
     }
@@ -508,6 +521,7 @@ impl Chunk {
         }
     }
 
+    /// Removes the payloads before `cursor`.
     pub(crate) fn truncate_before(&mut self, cursor: ChunkCursor) {
         if cursor.pos == 0 {
             return;

@@ -4,9 +4,9 @@
 //! This module coordinates its submodules. Commands are appended to the write-ahead log (`wal.rs`).
 //! A full WAL segment is sorted while the next one fills (`sorting.rs`). The sorted segment then
 //! replaces the WAL segment, or refers to it if most of its payloads are large. At most two
-//! segments are therefore unsorted, and only their payloads are in memory, except for large ones that
-//! nobody is reading (`wal_refs.rs`). Sorted segments with many dead payloads are rewritten
-//! (`rewriting.rs`). Startup is handled by `recovery.rs`, and a full disk by `space.rs`.
+//! segments are therefore unsorted, and only their payloads are in memory, except for large
+//! payloads that nobody is reading (`wal_refs.rs`). Sorted segments with many dead payloads are
+//! rewritten (`rewriting.rs`). Startup is handled by `recovery.rs`, and a full disk by `space.rs`.
 
 mod cache_policy;
 mod entry_buffer;
@@ -64,6 +64,18 @@ pub(crate) struct DiskSettings {
 /// own costs little more than reading it together with others.
 const LARGE_PAYLOAD_BYTES: u32 = 8 * 1024;
 
+/// Smaller segments lower the threshold for large payloads to their size divided by this value, but
+/// not below [`MIN_LARGE_PAYLOAD_BYTES`].
+const LARGE_PAYLOAD_DIVISOR: u32 = 512;
+const MIN_LARGE_PAYLOAD_BYTES: u32 = 32;
+
+/// A slice of maintenance work is the segment size divided by this value, up to the maximum.
+const SLICES_PER_SEGMENT: usize = 256;
+const MAX_SLICE_BYTES: usize = 256 * 1024;
+
+/// A disk counts as far from full if it has more free space than this many segments.
+const AMPLE_FREE_SEGMENTS: u64 = 16;
+
 /// Producer state is written incrementally once the producer count exceeds the segment size divided
 /// by this value: 8,192 producers at the default segment size.
 const SEGMENT_BYTES_PER_PRODUCER: u32 = 4_096;
@@ -79,7 +91,8 @@ impl DiskSettings {
         end: u64,
         journal_id: &JournalId,
     ) -> PayloadLocation {
-        let large_bytes = (self.segment_bytes / 512).clamp(32, LARGE_PAYLOAD_BYTES) as usize;
+        let large_bytes = (self.segment_bytes / LARGE_PAYLOAD_DIVISOR)
+            .clamp(MIN_LARGE_PAYLOAD_BYTES, LARGE_PAYLOAD_BYTES) as usize;
         match command {
             Command::Append(Append { payload, .. }) if payload.len() >= large_bytes => {
                 let pos = end - payload.len() as u64;
@@ -118,12 +131,12 @@ pub(crate) struct DiskStorage<F: FileSystem> {
     rewrite_debt_bytes: usize,
     /// Sorted segments that have been replaced but may still be in use by reads.
     retired: VecDeque<Arc<SortedSegment>>,
-    /// The names of the WAL segments of which the same is true.
+    /// The names of the WAL segments that have been replaced but may still be in use by reads.
     retired_wal: Vec<String>,
     pub(crate) readers: RecentReaders,
     pub(crate) wal_refs: Arc<WalRefReader<F>>,
-    /// Whether the active segment will probably be retained, because the previous one was. Otherwise
-    /// sorting needs its large payloads, and would have to read them back.
+    /// Whether the active segment will probably be retained, because the previous segment was.
+    /// Otherwise sorting needs its large payloads, and would have to read them back.
     expects_retention: bool,
     /// Whether the sort ran out of disk space in the last round of maintenance.
     is_sort_stalled: bool,
@@ -236,7 +249,7 @@ impl<F: FileSystem> DiskStorage<F> {
         may_use_reserve: bool,
         mut on_outcome: impl FnMut(Outcome),
     ) -> Result<(), Rejection> {
-        // A large state may be what fills the disk.
+        // A large state may be what fills the disk, so a write that shrinks it may use the reserve.
         let may_use_reserve =
             may_use_reserve || self.settings.is_large(state) && only_shrinks_state(commands, state);
         self.ensure_capacity(state, commands, WriteClass::of(commands, may_use_reserve))?;
@@ -255,7 +268,8 @@ impl<F: FileSystem> DiskStorage<F> {
     }
 
     /// Like [`DiskSettings::payload_location`], but keeps a large payload out of memory if it will
-    /// probably not be needed there. A consumer may be waiting for a log that does not exist yet.
+    /// probably not be needed there. The first payload of a log stays in memory, because a consumer
+    /// may be waiting for a log that does not exist yet.
     fn payload_location(&self, state: &State, command: &Command<'_>, end: u64) -> PayloadLocation {
         let location = self.settings.payload_location(command, end, &self.wal.journal_id);
         if let (PayloadLocation::Wal(location), Command::Append(append)) = (location, command)
@@ -309,7 +323,7 @@ impl<F: FileSystem> DiskStorage<F> {
     pub(crate) fn verify_end(&mut self) -> Result<(), JournalFailure> {
         self.finish_sync(self.wal.queued_op_count())?;
         let is_stored = self.wal.is_stored(&self.files).unwrap_or_else(|error| {
-            // Other errors, such as running out of file descriptors, are not evidence.
+            // Other errors, such as running out of file descriptors, are no evidence of a loss.
             ![io::ErrorKind::NotFound, io::ErrorKind::UnexpectedEof].contains(&error.kind())
         });
         let reason = match self.wal.active_segment() {
@@ -392,15 +406,17 @@ impl<F: FileSystem> DiskStorage<F> {
         should_stop: &dyn Fn() -> bool,
     ) -> Result<(), JournalFailure> {
         match self.run_due_maintenance(state, should_stop) {
-            Ok(()) | Err(Rejection::NoCapacity(_)) => Ok(()), // A full disk is reported by rejecting appends.
+            // A full disk is reported by rejecting appends.
+            Ok(()) | Err(Rejection::NoCapacity(_)) => Ok(()),
             Err(_) => Err(self.failure.clone().unwrap_or_else(|| {
                 JournalFailure::new("run maintenance", &io::Error::other("the storage has failed"))
             })),
         }
     }
 
-    /// Seals the open commit group, for a segment that may omit the payloads deleted so far. Recovery
-    /// takes a corrupt last entry for a torn write, so an empty entry follows a deletion.
+    /// Seals the open commit group, for a segment that may omit the payloads deleted so far.
+    /// Recovery takes a corrupt last entry for a torn write, and would then undo its deletions. An
+    /// empty entry therefore follows an entry with a deletion.
     fn seal_deletions(&mut self, state: &mut State) {
         self.wal.seal_commit_group();
         if self.wal.end().position == self.deletions_end && !self.wal.is_empty() {
@@ -485,7 +501,10 @@ impl<F: FileSystem> DiskStorage<F> {
         let segment_bytes = self.settings.segment_bytes;
         state.producers.len() > u64::from(segment_bytes / SEGMENT_BYTES_PER_PRODUCER)
             && self.full_reason().is_none()
-            && self.files.free_bytes().is_ok_and(|free| free > 16 * u64::from(segment_bytes))
+            && self
+                .files
+                .free_bytes()
+                .is_ok_and(|free| free > AMPLE_FREE_SEGMENTS * u64::from(segment_bytes))
     }
 
     /// Returns the size of the next segment. It exceeds the configured size if the metadata of all
@@ -509,7 +528,8 @@ impl<F: FileSystem> DiskStorage<F> {
             let completed_ops = self.wal.completed_op_count();
             let would_wait = sort_job.awaited_ops() > completed_ops;
             let is_urgent = self.sort_debt_bytes >= self.settings.segment_bytes as usize;
-            if (would_wait || completed_ops > initial_ops) && !is_urgent || should_stop() {
+            let should_defer = would_wait || completed_ops > initial_ops;
+            if should_defer && !is_urgent || should_stop() {
                 break;
             }
             self.run_sort_slice(state)?;
@@ -527,7 +547,7 @@ impl<F: FileSystem> DiskStorage<F> {
     /// Returns the approximate size of one slice of maintenance work. It is small enough that it
     /// barely delays the next fsync.
     fn work_slice_bytes(&self) -> usize {
-        (self.settings.segment_bytes as usize / 256).clamp(1, 256 * 1024)
+        (self.settings.segment_bytes as usize / SLICES_PER_SEGMENT).clamp(1, MAX_SLICE_BYTES)
     }
 
     /// Sorts one more slice. Changes nothing if the disk is full.
@@ -545,6 +565,7 @@ impl<F: FileSystem> DiskStorage<F> {
                 sort_job.required_ops = Some(self.wal.queued_op_count());
             }
         }
+
         let slice = slice.map_err(|error| self.classify_io_error("sort a segment", &error))?;
         self.sort_debt_bytes = self.sort_debt_bytes.saturating_sub(slice.worked_bytes);
         if let Some(sorted) = slice.installed {
@@ -560,7 +581,8 @@ impl<F: FileSystem> DiskStorage<F> {
                 self.rewriter.request_pass();
             }
         }
-        // Until then, frozen chunks may still refer to the WAL.
+
+        // Until the job is done, frozen chunks may still refer to the replaced WAL segments.
         if let Some(done) = self.sort_job.take_if(|sort_job| sort_job.is_done()) {
             self.retired_wal.extend(done.replaced_wal_names());
             self.delete_retired_segments()?;
@@ -580,6 +602,7 @@ impl<F: FileSystem> DiskStorage<F> {
             self.seal_deletions(state);
             self.make_durable()?;
         }
+
         let is_disk_full = self.full_reason().is_some();
         let limits = RewriteLimits {
             segment_bytes: self.settings.segment_bytes,
@@ -604,6 +627,7 @@ impl<F: FileSystem> DiskStorage<F> {
     /// Deletes the files of retired segments that no read uses anymore. They are deleted in order,
     /// so that there is never a gap.
     fn delete_retired_segments(&mut self) -> Result<(), Rejection> {
+        // A read plan that holds the reader may still open any WAL segment.
         if Arc::strong_count(&self.wal_refs) > 1 {
             return Ok(());
         }

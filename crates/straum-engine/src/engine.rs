@@ -45,7 +45,7 @@ enum Storage<F: FileSystem> {
     /// Memory only.
     Memory,
     Disk(Box<DiskStorage<F>>),
-    /// A store shared by many replicas, from which older payloads are read.
+    /// A cluster journal, with the object storage from which older payloads are read.
     Cluster(Arc<ObjectColdStorage>),
 }
 
@@ -226,6 +226,7 @@ impl<F: FileSystem> Engine<F> {
     /// be acknowledged, and every later command is rejected. The process must exit and recover on
     /// restart.
     pub fn sync(&mut self, now: Now) -> Result<GrownLogIter<'_>, JournalFailure> {
+        // This sync covers those in progress, so it finishes them too.
         self.pending_syncs.clear();
         let (sync, _) = self.prepare_sync()?;
         self.wait_for_disk(sync)?;
@@ -318,9 +319,9 @@ impl<F: FileSystem> Engine<F> {
         }
     }
 
-    /// Appends an empty entry before a clean shutdown. Recovery takes a
-    /// corrupt last entry for a torn write, so this makes corruption of the others detectable. The
-    /// entry is durable after the next [`sync`](Self::sync), and is omitted if the disk is full.
+    /// Appends an empty entry before a clean shutdown. Recovery takes a corrupt last entry for a
+    /// torn write, so this makes corruption of the entry before it detectable. The empty entry is
+    /// durable after the next [`sync`](Self::sync), and is omitted if the disk is full.
     pub fn mark_shutdown(&mut self) {
         if matches!(&self.storage, Storage::Disk(disk) if !disk.is_active_segment_empty()) {
             self.apply(&Command::NO_OP).ok();

@@ -77,8 +77,8 @@ pub struct JournalFailure {
 impl JournalFailure {
     pub(crate) const VERIFY_END: &str = "continue the write-ahead log";
 
-    /// Returns whether the data directory has lost acknowledged commands, as an exception to the
-    /// rule. See [`Engine::verify_end`](crate::Engine::verify_end).
+    /// Returns whether the data directory has lost acknowledged commands. This is the only failure
+    /// after which those are not safe. See [`Engine::verify_end`](crate::Engine::verify_end).
     pub fn is_data_loss(&self) -> bool {
         self.operation == Self::VERIFY_END
     }

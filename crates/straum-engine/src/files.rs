@@ -84,8 +84,10 @@ pub trait FileSystem: Directory<File: File> {
 
 /// Treats deleting a file that is already gone as a success.
 pub(crate) fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
-    result
-        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
 }
 
 /// Returns whether an error means that the disk or a quota is full.

@@ -140,6 +140,7 @@ pub(crate) fn read_payloads(
             byte: pointer.byte_offset,
         });
     }
+
     let Err(error) = result else { return Ok(()) };
     let mut location = parts.first().map(|(location, _)| *location);
     if parts.len() > 1
@@ -217,6 +218,7 @@ impl RefResolver for ObjectColdStorage {
                 // Only a read that starts at the corrupt payload fails.
                 Err(_) if !resolved.is_empty() => break,
                 Err(error) => {
+                    // Retry with the slice's first payload alone, which may be intact.
                     let second = slice.payloads().nth(1).ok_or(error)?.offset;
                     slice.truncate_from(second);
                     resolved.push(ChunkSlice::Copied(fetch_payloads(&slice, &*self.object_store)?));
@@ -243,6 +245,8 @@ fn fetch_payloads(
         })?;
         pointers.push((pointer, size_bytes));
     }
+
+    // Each fetched payload is preceded by the inline payloads since the previous reference.
     let mut frames = OwnedFrames::with_capacity(slice.first_offset(), slice.size_bytes());
     let mut payloads = slice.payloads();
     read_payloads(object_store, &pointers, &mut |bytes| {
@@ -346,7 +350,8 @@ impl BlockingObjectStore for InMemoryObjectStore {
     ) -> io::Result<()> {
         let objects = self.objects.lock().unwrap();
         for (location, range) in parts {
-            if !self.prefetched.lock().unwrap().iter().any(|it| it.contains(&range.start)) {
+            let prefetched = self.prefetched.lock().unwrap();
+            if !prefetched.iter().any(|prefetched| prefetched.contains(&range.start)) {
                 let mut max_bytes = self.max_missed_bytes.lock().unwrap();
                 *max_bytes = max_bytes.max(range.end - range.start);
             }

@@ -16,6 +16,8 @@ use crate::time::Now;
 /// The minimum segment size: enough for the segment header, an entry header and a few commands.
 const MIN_SEGMENT_BYTES: u32 = 256;
 
+const DEFAULT_SEGMENT_BYTES: u32 = 32 * 1024 * 1024;
+
 /// Options for opening a journal on disk.
 #[derive(Clone, Copy, Debug)]
 #[must_use]
@@ -38,7 +40,7 @@ pub struct OpenReport {
 impl Default for Options {
     /// Opens only an existing journal, and uses 32 MiB segments.
     fn default() -> Self {
-        Self { create: false, segment_bytes: 32 * 1024 * 1024 }
+        Self { create: false, segment_bytes: DEFAULT_SEGMENT_BYTES }
     }
 }
 

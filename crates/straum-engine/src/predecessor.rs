@@ -12,6 +12,10 @@
 use crate::bytes::{ByteReader, put_bytes, put_varint};
 use crate::offset::{Offset, Position};
 
+/// The length of the prefix that identifies a payload. It holds the header of a Kafka record batch,
+/// with its CRC, or a whole payload pointer.
+const IDENTIFYING_PREFIX_BYTES: usize = 64;
+
 /// The end of a journal, or of a prefix of it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct JournalEnd {
@@ -50,8 +54,8 @@ pub(crate) struct EntryEffects {
     pub(crate) log_ends: Vec<LogEnd>,
 }
 
-/// The end of a log after an entry. If a replay of the entry arrives at an equal one, it has put the
-/// same payloads at the same offsets.
+/// The end of a log after an entry. If a replay of the entry arrives at an equal `LogEnd`, the
+/// replay has put the same payloads at the same offsets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LogEnd {
     /// See [`log_name_crc`].
@@ -95,15 +99,14 @@ pub(crate) fn log_name_crc(name: &str) -> u32 {
     crc32fast::hash(name.as_bytes())
 }
 
-/// Adds a conditional append to the checksum of those that an entry has made to a log.
+/// Adds a conditional append to the checksum of an entry's conditional appends to a log.
 ///
-/// An append is conditional if the state decides whether it happens: a producer's payload, a control
-/// record, or dead letters. The first 64 bytes identify the payload, since they hold the header of a
-/// Kafka record batch, with its CRC, or a whole payload pointer.
+/// An append is conditional if the state decides whether it happens: a producer's payload, a
+/// control record, or dead letters.
 pub(crate) fn extend_append_checksum(checksum: u32, offset: Offset, payload: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new_with_initial(checksum);
     hasher.update(&offset.to_le_bytes());
-    hasher.update(payload.get(..64).unwrap_or(payload));
+    hasher.update(payload.get(..IDENTIFYING_PREFIX_BYTES).unwrap_or(payload));
     hasher.finalize()
 }
 

@@ -16,7 +16,7 @@ impl SplitMix64 {
         mixed ^ (mixed >> 31)
     }
 
-    /// Returns a roughly uniform number in `0..limit`. `limit` must not be 0.
+    /// Returns a roughly uniform number in `0..limit`, or 0 if `limit` is 0.
     pub(crate) fn below(&mut self, limit: u64) -> u64 {
         self.next() % limit.max(1)
     }

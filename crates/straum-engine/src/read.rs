@@ -81,8 +81,8 @@ impl ChunkSlice {
         Self::Shared { chunk: Arc::new(chunk), from, to }
     }
 
-    /// Shares a range of a chunk, or copies it if it is small. Callers charge only for the range, so
-    /// it must not keep much more in memory.
+    /// Refers to a range of a chunk, or copies the range if it is less than half of the chunk.
+    /// Callers charge only for the range, so the slice must not keep much more in memory.
     pub(crate) fn new(chunk: Arc<Chunk>, from: ChunkCursor, to: ChunkCursor) -> Self {
         if (to.pos - from.pos) as usize * 2 < chunk.frames().len() {
             Self::Copied(chunk.copy_frames(&from, &to))
@@ -307,8 +307,8 @@ impl Payloads {
         self.first.iter().chain(&self.rest)
     }
 
-    /// Returns whether payloads of a journal on disk include references. Those are alone in their
-    /// chunks, so this is faster than looking at every frame.
+    /// Returns whether payloads of a journal on disk include references. A reference is alone in
+    /// its chunk, so this is faster than looking at every frame.
     pub(crate) fn has_wal_refs(&self) -> bool {
         self.chunk_slices().any(
             |slice| matches!(slice, ChunkSlice::Shared { chunk, .. } if chunk.wal_ref().is_some()),
@@ -348,6 +348,7 @@ impl Payloads {
         {
             last.truncate_from(end);
             if last.first_offset() == last.next_offset() {
+                // The slice became empty, so remove it.
                 self.rest.pop().or_else(|| self.first.take());
             }
         }

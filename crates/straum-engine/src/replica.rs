@@ -136,6 +136,12 @@ const FORWARD_BACKOFF_FACTOR: u64 = 4;
 const ENTRIES_PER_PAUSE: u64 = 2;
 const PAUSE_ROUND_TRIPS: u64 = 3;
 
+/// Once this fraction of the retained entries is unsorted, sorting takes priority.
+const SORTING_BACKLOG_DIVISOR: u64 = 2;
+
+/// This fraction of the retained entries is reserved for segment list updates.
+const RESERVED_CAPACITY_DIVISOR: u64 = 4;
+
 /// The next action to take for the queued commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum NextAction {
@@ -271,9 +277,9 @@ impl Replica {
 
     /// Proposes a write batch. Once it is durable and applied, [`ReplicaOutput::outcomes`] has one
     /// outcome per command, tagged with `token`. A replica's proposals take effect in call order,
-    /// except with a database. There, those with appends and those without keep only their own
-    /// order, and [diskless](WriteBatch::set_diskless) and very large appends may be overtaken by
-    /// appends to other logs.
+    /// except with a database. There, proposals with appends keep their order only among
+    /// themselves, and so do proposals without. [Diskless](WriteBatch::set_diskless) and very large
+    /// appends may also be overtaken by appends to other logs.
     ///
     /// # Errors
     /// [`Rejection`]. The write batch is never journaled, and no outcome follows.
@@ -328,7 +334,8 @@ impl Replica {
     }
 
     /// Returns whether the backlog would reach its limit if every replica had as many requests
-    /// pending as this one. In a bucket they cannot be held back, because heartbeats follow them.
+    /// pending as this replica. In a bucket, pending requests cannot be held back, because
+    /// heartbeats queue behind them.
     fn pending_requests_fill_backlog(&self, has_appends: impl Fn() -> bool) -> bool {
         let (Some(buffer), Some(segments), JournalProfile::Bucket) =
             (&self.request_buffer, self.applied.segment_tracker(), self.profile)
@@ -351,18 +358,21 @@ impl Replica {
     /// Returns whether the backlog of entries that are not yet in a sorted segment is large enough
     /// that sorting takes priority.
     pub fn has_sorting_backlog(&self) -> bool {
-        self.applied.unsorted_entry_count() >= self.retained_entries / 2
+        self.applied.unsorted_entry_count() >= self.retained_entries / SORTING_BACKLOG_DIVISOR
             || self.backlog_segments().without_payloads >= MAX_BACKLOG_SEGMENTS
     }
 
-    /// Returns whether that backlog is too large for more payloads. Other commands may still be
-    /// accepted, so that a cluster stays intact while its object storage is down.
+    /// Returns whether the sorting backlog is too large for more payloads. Other commands may still
+    /// be accepted, so that a cluster stays intact while its object storage is down.
     pub fn rejects_appends(&self) -> bool {
         self.has_sorting_backlog() || self.backlog_segments().all >= MAX_BACKLOG_SEGMENTS
     }
 
     fn backlog_segments(&self) -> CommandVolume {
-        self.applied.segment_tracker().map(|it| it.backlog_segments(0)).unwrap_or_default()
+        self.applied
+            .segment_tracker()
+            .map(|segments| segments.backlog_segments(0))
+            .unwrap_or_default()
     }
 
     /// Returns whether a command is a no-op regardless of any entries that are not yet applied.
@@ -449,7 +459,8 @@ impl Replica {
             (location, GetResponse::NotFound) => {
                 self.handle_not_found(now_ns, location, requested_at_ns);
             }
-            (_, GetResponse::Overwritten | GetResponse::Found(_)) => {} // The entry is already applied, or the object was not requested.
+            // The entry is already applied, or the object was not requested.
+            (_, GetResponse::Overwritten | GetResponse::Found(_)) => {}
             (location, GetResponse::Unknown | GetResponse::Corrupt) => {
                 self.fetcher.handle_failure(location, now_ns, &mut self.latency);
             }
@@ -478,6 +489,7 @@ impl Replica {
             PeerMessage::Announce { position, entry } => {
                 self.handle_peer_entry(now_ns, peer, position, entry)?;
                 // This replica puts its internal groups itself, but a busy peer can win every race.
+                // That peer therefore gets a copy of them.
                 self.apply_fetched_entries(now_ns);
                 let groups = self.pool.copy_internal(now_ns, self.forward_timeout_ns());
                 self.send_commit_groups(now_ns, peer, &groups);
@@ -630,6 +642,7 @@ impl Replica {
         self.fetcher.insert_entry(position, self.applied.next_position(), &entry, now_ns);
         self.apply_fetched_entries(now_ns);
         self.created_last_entry = self.applied.next_position() == position + 1;
+
         let message = PeerMessage::Announce { position, entry: &entry }.to_bytes(&self.identity());
         let message: Arc<[u8]> = message.into();
         for peer in self.peers.active_peers() {
@@ -723,14 +736,17 @@ impl Replica {
     fn handle_not_found(&mut self, now_ns: u64, location: ObjectLocation, requested_at_ns: u64) {
         let position = self.applied.next_position();
         let was_occupied = |proposal: &Proposal| proposal.was_occupied(requested_at_ns);
+        // Only a Maelstrom node has no request buffer, and such a node must not exit.
+        let may_fail = self.request_buffer.is_some();
         if location == ObjectLocation::Entry(position)
-            && self.request_buffer.is_some() // A Maelstrom node must not exit.
+            && may_fail
             && (self.fetcher.had_later_entry(position, requested_at_ns)
                 || self.proposal.as_ref().is_some_and(was_occupied))
         {
             self.failure =
                 Some(ReplicaFailure::BrokenChain { position, fault: ChainFault::Missing });
         }
+
         self.fetcher.handle_not_found(location, requested_at_ns, now_ns, &mut self.latency);
         let is_at_location =
             |proposal: &&mut Proposal| ObjectLocation::Entry(proposal.position) == location;
@@ -797,13 +813,17 @@ impl Replica {
         assert_eq!(position, self.applied.next_position(), "entries are applied once, in order");
         let commands = match self.apply_entry(now_ns, position, &entry) {
             Ok(commands) => commands,
-            Err(failure) => return self.failure = Some(failure),
+            Err(failure) => {
+                self.failure = Some(failure);
+                return;
+            }
         };
         self.pool.remove_applied(&self.applied);
         self.proposal.take_if(|proposal| proposal.position <= position);
         self.pacer.record_entry(now_ns, commands);
         self.refreshed_at_ns = now_ns;
         self.created_last_entry = false;
+
         if self.request_buffer.is_some() {
             return; // Startup reads a segment, so runs are not needed.
         }
@@ -835,18 +855,19 @@ impl Replica {
         {
             return Err(broken(ChainFault::Forked));
         }
+
         let groups = &entry.groups;
         if groups.iter().any(|group| self.local_requests.is_terminated_by(group)) {
             return Err(ReplicaFailure::DeclaredDead);
         }
+        let is_from_peer =
+            |group: &CommitGroup<'_>| !self.local_requests.is_local_instance(group.instance);
         if let Some(request_buffer) = &mut self.request_buffer
-            && (self.local_requests.pending_forward().is_some()
-                || groups
-                    .iter()
-                    .any(|group| !self.local_requests.is_local_instance(group.instance)))
+            && (self.local_requests.pending_forward().is_some() || groups.iter().any(is_from_peer))
         {
             request_buffer.record_multi_replica_entry(now_ns);
         }
+
         let Self { local_requests, outcomes, .. } = self;
         let mut commands = 0;
         let result = self.applied.apply(&identity, &entry, |group, results| {
@@ -933,6 +954,7 @@ impl Replica {
         if self.failure.is_some() || self.proposal.is_some() || !self.is_ready() || idle {
             return NextAction::Idle;
         }
+
         let linger_ns = self.request_buffer.as_ref().map_or(0, RequestBuffer::entry_interval_ns);
         // A replica without peers has no forwarded commit groups to wait for.
         let round_trip_ns =
@@ -940,6 +962,7 @@ impl Replica {
         let waits_ns = 2 * (self.pacer.max_wait_ns(round_trip_ns) + linger_ns);
         let max_age_ns = self.latency.round_trip.typical_ns() + waits_ns;
         let combiner = self.peers.combiner(now_ns, max_age_ns);
+
         let at_ns = |role| self.pacer.next_action_at_ns(role, round_trip_ns);
         match combiner.filter(|_| !self.pool.has_internal_commit_group()) {
             Some(peer) => NextAction::Forward(at_ns(ProposerRole::Forwarder), peer),
@@ -968,7 +991,7 @@ impl Replica {
             && !self.fetcher.barriers.is_pending(BarrierReason::CatchUp)
     }
 
-    /// Returns whether another entry can be put without overwriting one that is not yet in a
+    /// Returns whether another entry can be put without overwriting an entry that is not yet in a
     /// segment.
     fn has_entry_capacity(&self) -> bool {
         self.applied.unsorted_entry_count() < self.retained_entries
@@ -977,7 +1000,8 @@ impl Replica {
     /// Returns whether the remaining capacity is reserved for segment list updates, which free
     /// capacity.
     fn is_capacity_reserved(&self) -> bool {
-        self.applied.unsorted_entry_count() >= self.retained_entries - self.retained_entries / 4
+        let reserved_entries = self.retained_entries / RESERVED_CAPACITY_DIVISOR;
+        self.applied.unsorted_entry_count() >= self.retained_entries - reserved_entries
     }
 
     fn propose_entry(&mut self, now_ns: u64) {
@@ -996,7 +1020,7 @@ impl Replica {
         let Self { latency, effects, .. } = self;
         self.proposal = Some(Proposal::new(position, entry, now_ns, latency, effects));
         if self.has_lost_position_race() {
-            // If it loses again, this reveals the winning entry one round trip sooner.
+            // If the group loses again, this reveals the winning entry one round trip sooner.
             self.fetcher.probe_next = true;
             self.fetch_missing_entries(now_ns);
         }

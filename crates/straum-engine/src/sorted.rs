@@ -165,6 +165,7 @@ impl<F: Directory> SortedSegments<F> {
         let mut offset = log.start_offset;
         while low < high {
             let middle = low.midpoint(high);
+            // Probe the first segment from the middle on that is not corrupt.
             let probe = (middle..high)
                 .map(|index| Ok((index, self.find_log(&self.segments[index], log)?)))
                 .find(|probe| !probe.as_ref().is_err_and(ReadError::is_corruption));
@@ -180,8 +181,8 @@ impl<F: Directory> SortedSegments<F> {
         Ok((low, offset))
     }
 
-    /// Opens the next segment in `segments` that has a row of the log. It steps over corrupt
-    /// segments only if a later one shows that they have no offset from `from` on.
+    /// Opens the next segment in `segments` that has a row of the log. Steps over corrupt segments
+    /// only if a later segment shows that they have no offset from `from` on.
     fn open_next(
         &self,
         segments: &mut std::slice::Iter<'_, Arc<SortedSegment>>,
@@ -374,7 +375,8 @@ mod tests {
             assert_eq!(next, 7 + max_bytes / 100);
             payloads.truncate_from(8);
             let payloads = payloads.read_all().unwrap();
-            assert!(payloads.iter().map(|it| (it.offset, it.bytes)).eq([(7, &[7; 100][..])]));
+            let read = payloads.iter().map(|payload| (payload.offset, payload.bytes));
+            assert!(read.eq([(7, &[7; 100][..])]));
             assert!(payloads.chunk_slices().all(|slice| matches!(slice, ChunkSlice::Copied(_))));
         }
     }

@@ -220,13 +220,15 @@ impl State {
             let appended = self.logs.append_at(slot, payload, count, time_ms, location);
             return appended.map_or(Outcome::OffsetsExhausted, Outcome::Appended);
         };
+
         let existing = slot.and_then(|slot| self.logs.get_by_slot(slot));
         let producer_state =
             existing.and_then(|(_, log)| self.producers.get(&(log.id, producer.id)));
         let rejection = producer_state
             .and_then(|producer_state| producer_state.check_sequence(producer, count));
-        let is_transactional = transaction.is_some() || !self.transactional_ids.is_empty();
-        if is_transactional
+        // Even an append outside a transaction is rejected if its producer has a transactional id.
+        let may_be_transactional = transaction.is_some() || !self.transactional_ids.is_empty();
+        if may_be_transactional
             && let Some(rejection) = self.check_transactional_append(append, rejection)
         {
             return rejection;
@@ -234,12 +236,11 @@ impl State {
         if let Some(rejection) = rejection {
             return rejection;
         }
-        if (has_predecessor || transaction == Some(0))
-            && producer_state.is_none()
-            && producer.first_sequence != 0
-        {
+        let must_start_at_zero = has_predecessor || transaction == Some(0);
+        if must_start_at_zero && producer_state.is_none() && producer.first_sequence != 0 {
             return Outcome::OutOfOrder; // An earlier payload of this producer has yet to arrive.
         }
+
         let slot = slot.unwrap_or_else(|| self.logs.create(log));
         let Some(offset) = self.logs.append_at(slot, payload, count, time_ms, location) else {
             return Outcome::OffsetsExhausted;
@@ -289,6 +290,7 @@ impl State {
 
     pub(crate) fn put_committed_offset(&mut self, key: Box<[u8]>, stored_offset: StoredOffset) {
         match self.committed_offsets.get_mut(&key) {
+            // `get_mut` must not change the footprint, which depends on the metadata's length.
             Some(existing) if existing.metadata.len() == stored_offset.metadata.len() => {
                 *existing = stored_offset;
             }
@@ -379,7 +381,7 @@ impl State {
     /// Applies a command that appends nothing to a frozen state, as if it had preceded the freeze.
     /// Nothing may have been written out yet.
     pub(crate) fn amend_frozen(&mut self, command: &Command<'_>) {
-        while !self.release_snapshots(usize::MAX) {}
+        self.release_all_snapshots();
         self.apply(command, PayloadLocation::Memory);
         self.take_snapshots();
     }
@@ -455,6 +457,10 @@ impl State {
                 log.release_frozen(epoch);
             }
         }
+        self.release_all_snapshots();
+    }
+
+    pub(crate) fn release_all_snapshots(&mut self) {
         while !self.release_snapshots(usize::MAX) {}
     }
 

@@ -23,7 +23,7 @@ impl ReadBudget {
         self.remaining_bytes
     }
 
-    /// Returns the share of the budget that one log may use.
+    /// Returns the portion of the budget that one log may use.
     pub(crate) fn for_log(&self, max_bytes: u64) -> LogBudget {
         LogBudget {
             remaining_bytes: self.remaining_bytes.min(max_bytes),

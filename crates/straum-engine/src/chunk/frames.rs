@@ -6,6 +6,12 @@ use crate::offset::Offset;
 /// The maximum size of a frame header: four varints and a zero byte.
 pub(super) const MAX_FRAME_HEADER_BYTES: usize = 5 + 1 + 5 + 5 + 10;
 
+/// The lowest bit of a frame's first varint. If it is set, the header has further fields.
+pub(super) const LONG_FRAME_FLAG: u8 = 1;
+
+/// The number of frame headers that [`OwnedFrames::with_capacity`] leaves room for.
+const EXPECTED_FRAMES: usize = 16;
+
 /// A payload that was read from a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Payload<'a> {
@@ -41,7 +47,7 @@ pub(super) fn read_frame<'a>(
     previous_time_ms: u64,
 ) -> Option<Frame<'a>> {
     let header = reader.varint_usize()?;
-    if header & 1 == 0 {
+    if header & usize::from(LONG_FRAME_FLAG) == 0 {
         let payload = reader.take(header >> 1)?;
         return Some(Frame { count: 1, time_ms: previous_time_ms, object_size: None, payload });
     }
@@ -64,7 +70,7 @@ pub(super) fn put_long_frame_header(
     times_ms: [u64; 2],
     frames: &mut Vec<u8>,
 ) {
-    put_varint((inline_bytes as u64) << 1 | 1, frames);
+    put_varint((inline_bytes as u64) << 1 | u64::from(LONG_FRAME_FLAG), frames);
     if let Some(size_bytes) = object_size {
         frames.push(0);
         put_varint(size_bytes.into(), frames);
@@ -89,11 +95,15 @@ impl OwnedFrames {
     /// Creates an empty buffer with capacity for a few payloads that total `size_bytes`.
     #[expect(clippy::cast_possible_truncation, reason = "bounded by the size of a read")]
     pub(crate) fn with_capacity(first_offset: Offset, size_bytes: u64) -> Self {
-        let bytes = Vec::with_capacity(size_bytes as usize + 16 * MAX_FRAME_HEADER_BYTES);
-        let next_offset = first_offset;
-        let base_time_ms = 0;
-        let last_time_ms = 0;
-        Self { first_offset, next_offset, base_time_ms, last_time_ms, size_bytes, bytes }
+        let capacity = size_bytes as usize + EXPECTED_FRAMES * MAX_FRAME_HEADER_BYTES;
+        Self {
+            first_offset,
+            next_offset: first_offset,
+            base_time_ms: 0,
+            last_time_ms: 0,
+            size_bytes,
+            bytes: Vec::with_capacity(capacity),
+        }
     }
 
     pub(crate) fn push(&mut self, count: u32, time_ms: u64, payload: &[u8]) {

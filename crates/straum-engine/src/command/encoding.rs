@@ -186,12 +186,8 @@ fn put_append_header<'a>(append: &Append<'a>, out: &mut Vec<u8>) -> &'a [u8] {
     let has_time = if time_ms.is_some() { HAS_TIME } else { 0 };
     let has_producer = if producer.is_some() { HAS_PRODUCER } else { 0 };
     let has_transaction = if transaction.is_some() { HAS_TRANSACTION } else { 0 };
-    out.push(
-        has_time
-            | has_producer
-            | has_transaction
-            | if has_predecessor { HAS_PREDECESSOR } else { 0 },
-    );
+    let has_predecessor = if has_predecessor { HAS_PREDECESSOR } else { 0 };
+    out.push(has_time | has_producer | has_transaction | has_predecessor);
     put_varint(count.into(), out);
     if let Some(time_ms) = time_ms {
         put_varint(time_ms, out);

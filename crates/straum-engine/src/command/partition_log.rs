@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! name     = "\0" topic-id partition hidden?
-//! topic-id = 22 digits in base 64, the most significant first; the digits are the characters '0' to 'o'
+//! topic-id = 22 digits in base 64, the most significant first: the characters '0' to 'o'
 //! hidden   = "\0" any text
 //! ```
 //!
@@ -10,13 +10,24 @@
 //! name, and that name contains exactly one `\0`.
 
 const ID_DIGITS: usize = 22;
+const ID_DIGIT_BITS: usize = 6;
+const ID_BASE: u8 = 1 << ID_DIGIT_BITS;
+
+/// The bound on the first digit of an id. The other 21 digits hold 126 of its 128 bits.
+const FIRST_ID_DIGIT_BASE: u8 = 4;
+
+/// The number of digits that suffices for the partition numbers of almost all topics.
+const USUAL_PARTITION_DIGITS: usize = 6;
 
 /// Returns the log name of a topic partition. It is 24 bytes long, plus one byte for each
 /// additional digit of the partition number.
 pub fn partition_log(topic_id: u128, partition: u32) -> String {
-    let mut log = String::with_capacity(1 + ID_DIGITS + 6);
+    let mut log = String::with_capacity(1 + ID_DIGITS + USUAL_PARTITION_DIGITS);
     log.push('\0');
-    let digit = |index: usize| char::from(b'0' + ((topic_id >> (6 * index)) & 63) as u8);
+    let digit = |index: usize| {
+        let low_byte = (topic_id >> (ID_DIGIT_BITS * index)).to_le_bytes()[0];
+        char::from(b'0' + low_byte % ID_BASE)
+    };
     log.extend((0..ID_DIGITS).rev().map(digit));
     log + &partition.to_string()
 }
@@ -41,9 +52,12 @@ fn parse_partition_log_name(log: &str) -> Option<((u128, u32), &[u8])> {
     let (number, hidden) =
         rest.split_at(rest.iter().position(|byte| *byte == 0).unwrap_or(rest.len()));
     let digit = |byte: &u8, base: u8| Some(byte.wrapping_sub(b'0')).filter(|digit| *digit < base);
-    digit(&id[0], 4)?; // 22 digits hold four more bits than an id.
-    let id = id.iter().try_fold(0, |id, byte| Some(id << 6 | u128::from(digit(byte, 64)?)))?;
-    if matches!(number, [] | [b'0', _, ..]) {
+    digit(&id[0], FIRST_ID_DIGIT_BASE)?;
+    let id = id
+        .iter()
+        .try_fold(0, |id, byte| Some(id << ID_DIGIT_BITS | u128::from(digit(byte, ID_BASE)?)))?;
+    let is_empty_or_padded = matches!(number, [] | [b'0', _, ..]);
+    if is_empty_or_padded {
         return None;
     }
     let partition = number

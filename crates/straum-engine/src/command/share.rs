@@ -110,9 +110,9 @@ pub struct DeliveryRules {
 /// The locks that a [`ShareAction::Release`] ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LockSelector {
-    /// Those of this session.
+    /// The locks of this session.
     Session(u64),
-    /// Those with at most this [id](crate::ShareLock::id).
+    /// The locks with at most this [id](crate::ShareLock::id).
     UpTo(u64),
 }
 

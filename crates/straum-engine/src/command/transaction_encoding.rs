@@ -34,6 +34,8 @@ const HAS_EXPECTED: u8 = 1;
 const HAS_OBSERVED: u8 = 2;
 const IS_COMMIT: u8 = 1;
 const BUMPS_EPOCH: u8 = 2;
+/// The byte that says that a participant is a group. For a log, it is 0.
+const IS_GROUP: u8 = 1;
 
 pub(crate) fn put_producer_epoch(producer: ProducerEpoch, out: &mut Vec<u8>) {
     put_varint(producer.id, out);
@@ -164,7 +166,7 @@ pub(super) fn decode<'a>(kind: u8, reader: &mut ByteReader<'a>) -> Option<Comman
         }
         ADD_TO_TRANSACTION => {
             let issuer = read_transactional_producer(reader)?;
-            let is_group = read_flags(reader, 1)?;
+            let is_group = read_flags(reader, IS_GROUP)?;
             let name = read_name(reader)?;
             let participant = match is_group {
                 0 => TransactionParticipant::Log(name),

@@ -91,9 +91,8 @@ impl WriteBatch {
         let check_limit = |max_bytes| {
             Rejection::check_size("write batch", self.encoded.len() + size_bytes, max_bytes)
         };
-        if self.record_validation_result(
-            validate_command(command).and(self.max_bytes.map_or(Ok(()), check_limit)),
-        ) {
+        let validation = validate_command(command).and(self.max_bytes.map_or(Ok(()), check_limit));
+        if self.record_validation_result(validation) {
             self.encoded.reserve(size_bytes);
             self.has_register_commands |= command.target_register().is_some();
             self.has_offset_commands |= command.target_group().is_some();
@@ -109,10 +108,8 @@ impl WriteBatch {
     /// Panics if `append.payload` is not empty.
     pub fn push_append(&mut self, append: &Append<'_>, payload: Bytes) {
         assert!(append.payload.is_empty(), "`append.payload` must be empty");
-        if self.record_validation_result(validate_command(&Command::Append(Append {
-            payload: &payload,
-            ..*append
-        }))) {
+        let complete_append = Command::Append(Append { payload: &payload, ..*append });
+        if self.record_validation_result(validate_command(&complete_append)) {
             self.encoded.reserve(append.log.len() + APPEND_FIELDS_BYTES);
             put_command(&Command::Append(*append), &mut self.encoded);
             self.payloads.push((self.len, payload));
@@ -131,8 +128,11 @@ impl WriteBatch {
         }
     }
 
+    /// Remembers the first violation. Returns whether `result` is `Ok`.
     fn record_validation_result(&mut self, result: Result<(), Rejection>) -> bool {
-        result.map_err(|rejection| _ = self.rejection.get_or_insert(rejection)).is_ok()
+        let Err(rejection) = result else { return true };
+        self.rejection.get_or_insert(rejection);
+        false
     }
 
     /// Returns the approximate size of the commands, in bytes.

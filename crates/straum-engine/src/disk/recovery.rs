@@ -62,6 +62,7 @@ pub(crate) fn recover<F: FileSystem>(
     let Some(journal_id) = plan.journal_id.or(settings.create_with_id) else {
         return Err(OpenError::NoJournal);
     };
+
     let mut replay = WalReplay::new(&**files, &plan, journal_id, settings)?;
     let last = match plan.wal_segments.split_last() {
         Some((last, full_segments)) => {
@@ -72,6 +73,7 @@ pub(crate) fn recover<F: FileSystem>(
         }
         None => None,
     };
+
     let torn_tail = last.as_ref().and_then(LoadedSegment::torn_tail);
     let active = match last {
         Some(last) => {
@@ -80,12 +82,14 @@ pub(crate) fn recover<F: FileSystem>(
         }
         None => None,
     };
+
     // New names must be durable before the files that they replace are deleted.
     files.sync_dir().map_err(OpenError::from_dir_io_error)?;
     for name in plan.obsolete.iter().chain(&listing.unfinished) {
         files.remove(name).map_err(OpenError::io_error_mapper(name))?;
     }
     files.sync_dir().map_err(OpenError::from_dir_io_error)?;
+
     let WalReplay { state, end, sort_job, .. } = replay;
     let is_end_replayed = end != plan.sorted.end();
     let sorted = std::mem::replace(&mut plan.sorted, SortedSegments::new(Arc::clone(files)));
@@ -145,11 +149,13 @@ struct RecoveryPlan<F: FileSystem> {
 
 impl<F: FileSystem> RecoveryPlan<F> {
     fn build(files: &Arc<F>, listing: &DirectoryListing) -> Result<Self, OpenError> {
-        let sorted = SortedSegments::new(Arc::clone(files));
-        let wal_segments = Vec::new();
-        let obsolete = Vec::new();
-        let mut plan =
-            Self { journal_id: None, sorted, wal_segments, obsolete, warnings: Vec::new() };
+        let mut plan = Self {
+            journal_id: None,
+            sorted: SortedSegments::new(Arc::clone(files)),
+            wal_segments: Vec::new(),
+            obsolete: Vec::new(),
+            warnings: Vec::new(),
+        };
         plan.choose_sorted_segments(&**files, &listing.sorted)?;
         if plan.sorted.segments().last().is_some_and(|newest| newest.trailer.is_incomplete) {
             return Err(OpenError::Incomplete);
@@ -178,6 +184,8 @@ impl<F: FileSystem> RecoveryPlan<F> {
             if expected > 0 && chosen.header.previous_checksum != self.sorted.end().checksum {
                 return Err(OpenError::Forked { file: chosen.name() });
             }
+
+            // A merged segment also replaces the later segments that it covers.
             let end = chosen.trailer.end_position;
             let covered = after.partition_point(|(position, _)| *position < end);
             let (covered, after) = after.split_at(covered);
@@ -268,8 +276,8 @@ impl<F: FileSystem> RecoveryPlan<F> {
     /// Chooses the WAL segments that follow the sorted segments.
     ///
     /// Older WAL segments remain if a crash interrupted their deletion after a sort. If the newest
-    /// sorted segment is intact, they are obsolete. If it is corrupt and they are all present, it
-    /// is discarded instead.
+    /// sorted segment is intact, those WAL segments are obsolete. If it is corrupt and they are all
+    /// present, the sorted segment is discarded instead.
     fn choose_wal_segments(
         &mut self,
         files: &impl FileSystem,
@@ -292,6 +300,7 @@ impl<F: FileSystem> RecoveryPlan<F> {
             self.obsolete.push(newest.name());
             end = newest.header.first_position;
         }
+
         let replaced = positions.partition_point(|position| *position < end);
         let (replaced, segments) = positions.split_at(replaced);
         self.obsolete.extend(replaced.iter().map(|position| wal_segment_name(*position)));
@@ -401,15 +410,11 @@ impl<T: File> WalReplay<T> {
             self.sort_job =
                 Some(SortJob::start(&mut self.state, header, segments, self.end, false));
         }
+
         let segment = self.apply_segment(segment, name)?;
+        let tail = &segment.bytes[segment.end..];
         if segment.has_trailing_data()
-            && find_entry_after(
-                &segment.bytes[segment.end..],
-                0,
-                &self.journal_id,
-                self.end.position,
-            )
-            .is_some()
+            && find_entry_after(tail, 0, &self.journal_id, self.end.position).is_some()
         {
             return Err(OpenError::corrupt(name, segment.end));
         }
@@ -444,7 +449,9 @@ impl<T: File> WalReplay<T> {
             && entry.position == self.end.position
         {
             if self.end.position == 0 && entry.predecessor.checksum == !self.end.checksum {
-                return Err(OpenError::Incomplete); // A copy was yet to store its first segment.
+                // A copy starts its WAL with the inverted checksum. It was interrupted before it
+                // had stored its first sorted segment.
+                return Err(OpenError::Incomplete);
             }
             if self.end.position > 0 && entry.predecessor.checksum != self.end.checksum {
                 return Err(OpenError::Forked { file: name.into() });
@@ -471,13 +478,14 @@ impl<T: File> WalReplay<T> {
         self.state.logs.forget_last_appended();
         while !reader.is_empty() {
             let command = read_command(&mut reader).ok_or_else(|| OpenError::corrupt(name, pos))?;
-            // The sort had finished (see `check_compaction_allowed`), and cannot be repeated.
+            // The sort had finished before this command (see `check_compaction_allowed`). Its
+            // result is missing, and the sort cannot be repeated.
             if self.sort_job.is_some() && matches!(command, Command::Compact { .. }) {
                 return Err(missing_segment_error(self.start.position));
             }
-            let end = (end - reader.0.len()) as u64;
-            self.state
-                .apply(&command, self.settings.payload_location(&command, end, &self.journal_id));
+            let command_end = (end - reader.remaining().len()) as u64;
+            let location = self.settings.payload_location(&command, command_end, &self.journal_id);
+            self.state.apply(&command, location);
         }
         let sync = self.state.logs.begin_sync();
         self.state.logs.finish_sync(sync);
@@ -535,6 +543,7 @@ struct LoadedSegment<T> {
     bytes: Vec<u8>,
     /// The byte position of the last applied entry.
     last_entry_pos: usize,
+    /// The byte position after the last applied entry.
     end: usize,
 }
 
@@ -567,7 +576,8 @@ fn activate_segment<T: File>(segment: LoadedSegment<T>) -> io::Result<(ActiveSeg
 /// follow the corrupt entry that starts `bytes`. A crash cannot cause that, because an entry is
 /// written only after the previous one was fsynced.
 ///
-/// A producer can fill a payload with headers of large entries, so checking one takes constant time.
+/// A producer can fill a payload with what look like the headers of large entries, so checking a
+/// candidate must take constant time.
 pub(crate) fn find_entry_after(
     bytes: &[u8],
     from: usize,

@@ -33,6 +33,9 @@ const SCAN_COST_BYTES: usize = 4096;
 /// The maximum number of segments that are merged at once. Their files are all open meanwhile.
 const MAX_RUN_SEGMENTS: usize = 32;
 
+/// A pass normally rewrites a segment once one in this many bytes is dead.
+const DEAD_DIVISOR: u64 = 2;
+
 /// A pass that starts on a full disk rewrites a segment once one in this many bytes is dead.
 const FULL_DISK_DEAD_DIVISOR: u64 = 16;
 
@@ -95,7 +98,7 @@ impl<T> Default for SegmentRewriter<T> {
             pass: RewritePass::Idle,
             scanned: Vec::new(),
             measured_starts: HashMap::new(),
-            dead_divisor: 2,
+            dead_divisor: DEAD_DIVISOR,
             retry_after_slices: None,
             read_errors: Vec::new(),
         }
@@ -224,7 +227,8 @@ impl<T: File> SegmentRewriter<T> {
                 {
                     self.dead_bytes = 0;
                     self.retry_after_slices = None;
-                    self.dead_divisor = if is_disk_full { FULL_DISK_DEAD_DIVISOR } else { 2 };
+                    self.dead_divisor =
+                        if is_disk_full { FULL_DISK_DEAD_DIVISOR } else { DEAD_DIVISOR };
                     self.scanned.clear();
                     start_scan()
                 }
@@ -338,9 +342,10 @@ impl<T: File> SegmentRewriter<T> {
             .map_err(io::Error::other)?;
         match error {
             ReadError::Io { error, .. } if is_out_of_space(error.kind()) => {
-                self.pass = RewritePass::Choose { index: run.start };
-                if !limits.has_reserve {
-                    // Later runs may need less space, and free some for this one.
+                if limits.has_reserve {
+                    self.pass = RewritePass::Choose { index: run.start };
+                } else {
+                    // Later runs may need less space, and free some for this run.
                     self.pass = RewritePass::Choose { index: run.start + 1 };
                     self.retry_after_slices = Some(RETRY_AFTER_SLICES);
                 }
@@ -405,6 +410,7 @@ impl<T: File> SegmentRewriter<T> {
                 sum += next.live_bytes;
                 end += 1;
             }
+
             let mut total_bytes = segments[start].payload_section_bytes();
             if limits.drops_snapshots {
                 let trailer = &segments[start].trailer;
@@ -455,6 +461,7 @@ impl<T: File> RewriteJob<T> {
             let is_verified = verifier.verify_slice(slice_bytes).map_err(map_io_error)?;
             return Ok(is_verified.then_some(SortedSegment { header, trailer: *trailer }));
         }
+
         let mut writer = match self.writer.take() {
             Some(writer) => writer,
             None => SegmentWriter::create(files, header, generation).map_err(map_io_error)?,

@@ -80,6 +80,7 @@ impl<T: File> SortJob<T> {
             [(_, size_bytes)] if should_retain_wal(large_bytes, size_bytes) => size_bytes as u32,
             _ => 0,
         };
+
         let mut state_writer = StateWriter::new(state, end);
         let producer_count = state.producers.len();
         let changed = state
@@ -91,6 +92,7 @@ impl<T: File> SortJob<T> {
             state.changed_producers =
                 use_incremental_producers.then(|| ChangedProducers::since(header.first_position));
         }
+
         let header = SortedHeader {
             retained_wal_bytes,
             base: changed.as_ref().map(|changed| changed.base),
@@ -123,7 +125,8 @@ impl<T: File> SortJob<T> {
     /// Returns the number of WAL operations that must be complete before the next slice.
     pub(crate) fn awaited_ops(&self) -> u64 {
         match self.phase {
-            SortPhase::Write if !self.retains_wal() => self.source_ops, // It reads payloads back.
+            // Sorting reads large payloads back from the WAL.
+            SortPhase::Write if !self.retains_wal() => self.source_ops,
             SortPhase::Install => self.required_ops.unwrap_or(0),
             _ => 0,
         }
@@ -170,7 +173,7 @@ impl<T: File> SortJob<T> {
                     self.phase = release_frozen_log(state, *slot);
                 }
                 SortPhase::Done => break,
-                _ => {
+                SortPhase::Write | SortPhase::Flush(_) => {
                     if !self.retains_wal()
                         && let Some(chunk) = self.state_writer.next_chunk_mut()
                         && let Some(loaded) =
@@ -204,6 +207,7 @@ impl<T: File> SortJob<T> {
             self.phase = SortPhase::Flush(trailer);
         }
         let worked_bytes = writer.buffered_bytes() - before_bytes;
+
         let is_end = matches!(self.phase, SortPhase::Flush(_));
         if (writer.buffered_bytes() >= slice_bytes || is_end)
             && let Err(error) = writer.flush()

@@ -10,15 +10,15 @@
 //!
 //! The *reserve* is a preallocated file that protects the working space of one cycle from other
 //! programs. It is deleted only for a deletion or a rewrite that needs the space, and appends
-//! resume only once it has been restored. Each cycle writes snapshots, so the reserve grows with the
-//! state. If it cannot, only deletions are accepted. If even the reserve does not suffice for one,
-//! segments are rewritten just to drop their snapshots.
+//! resume only once it has been restored. Each cycle writes snapshots, so the reserve grows with
+//! the state. If the reserve cannot grow, only deletions are accepted. If even the reserve does not
+//! suffice for a deletion, segments are rewritten just to drop their snapshots.
 
 use std::io;
 
 use super::sorting::should_retain_wal;
 use super::wal::ActiveSegment;
-use super::{DiskSettings, DiskStorage, MAX_SEGMENT_BYTES};
+use super::{AMPLE_FREE_SEGMENTS, DiskSettings, DiskStorage, MAX_SEGMENT_BYTES};
 use crate::command::Command;
 use crate::command::encoding::encoded_len;
 use crate::command::share::{ShareAction, ShareCommand};
@@ -31,6 +31,17 @@ use crate::state::State;
 /// The segment size divided by this value is kept free at the end of each WAL segment, so that a
 /// few deletions need no new segment.
 const TAIL_DIVISOR: usize = 1_024;
+
+/// The segment size divided by this value is the [step](DiskSettings::step_bytes) in which disk
+/// space is managed.
+const STEP_DIVISOR: u32 = 32;
+
+/// A regular segment is created only if the size of the previous segment's entries, divided by this
+/// value, remains free for small segments.
+const SMALL_SEGMENT_HEADROOM_DIVISOR: u64 = 8;
+
+/// The size of the payloads that a sort copies, divided by this value, covers their framing.
+const FRAMING_DIVISOR: u64 = 8;
 
 /// Enough for the segment header and one short entry.
 const MIN_SMALL_SEGMENT_BYTES: u32 = 128;
@@ -89,7 +100,8 @@ pub(super) fn only_shrinks_state(commands: &[Command<'_>], state: &State) -> boo
     for command in commands {
         match *command {
             Command::SetRegister { name, value } => {
-                old_bytes += state.registers.get(name).map_or(0, |it| name.len() + it.value.len());
+                let old = state.registers.get(name);
+                old_bytes += old.map_or(0, |old| name.len() + old.value.len());
                 new_bytes += value.map_or(0, |value| name.len() + value.len());
             }
             Command::EndTransaction(_)
@@ -129,9 +141,9 @@ impl DiskSpace {
     ) -> Self {
         let reserve_bytes =
             files.open(RESERVE_FILE).and_then(|file| file.size_bytes()).unwrap_or(0);
-        // A copy also ends with a small segment, which is empty. So does a run with a lower segment
-        // size.
-        let has_room = |bytes| bytes / 16 > u64::from(settings.segment_bytes);
+        // A small active segment does not prove that the disk is full. A copy also ends with one,
+        // which is empty, and so does a run with a lower segment size.
+        let has_room = |bytes| bytes / AMPLE_FREE_SEGMENTS > u64::from(settings.segment_bytes);
         let is_full = active.is_some_and(|active| {
             settings.is_small(active)
                 && (!active.is_empty() || reserve_bytes > 0)
@@ -155,7 +167,7 @@ impl DiskSpace {
 impl DiskSettings {
     /// Returns the minimum size of a small segment, which is also the granularity of the reserve.
     fn step_bytes(&self) -> u32 {
-        self.segment_bytes / 32
+        self.segment_bytes / STEP_DIVISOR
     }
 
     /// Returns by how much the reserve may lag behind the state.
@@ -187,9 +199,10 @@ impl<F: FileSystem> DiskStorage<F> {
         if self.is_active_segment_small() && class == WriteClass::Append {
             return false;
         }
-        self.wal.can_fit(size_bytes + self.settings.segment_bytes as usize / TAIL_DIVISOR)
-            || self.wal.can_fit(size_bytes)
-                && (class == WriteClass::Deletion || self.wal.is_empty())
+        let tail_bytes = self.settings.segment_bytes as usize / TAIL_DIVISOR;
+        // The tail is for deletions, and for a write that the segment was sized to fit.
+        let may_use_tail = || class == WriteClass::Deletion || self.wal.is_empty();
+        self.wal.can_fit(size_bytes + tail_bytes) || self.wal.can_fit(size_bytes) && may_use_tail()
     }
 
     /// Extends the reserve if the state has outgrown it. Returns `false` if there is no space for
@@ -213,6 +226,7 @@ impl<F: FileSystem> DiskStorage<F> {
         {
             return Err(rejection.clone());
         }
+
         self.seal_commit_group();
         self.describe_predecessor(state);
         let headers_bytes = SEGMENT_HEADER_BYTES + self.wal.entry_bytes();
@@ -236,7 +250,7 @@ impl<F: FileSystem> DiskStorage<F> {
         let had_reserve = self.space.has_reserve();
         let result = self.finish_sort(state).and_then(|()| {
             if let Some(active) = self.wal.active_segment() {
-                let room_for_small_segments = active.end / 8;
+                let room_for_small_segments = active.end / SMALL_SEGMENT_HEADROOM_DIVISOR;
                 let needed_bytes = u64::from(size_bytes) + self.sort_bytes(state);
                 self.restore_reserve(state, needed_bytes + room_for_small_segments)?;
             }
@@ -250,7 +264,8 @@ impl<F: FileSystem> DiskStorage<F> {
             }
             Err(_) => {}
         }
-        // Under a quota, the free space is overstated. A rewrite may still need the released space.
+        // Under a quota, the free space is overstated, so this attempt may have restored a reserve
+        // that the disk cannot spare. A rewrite may still need that space.
         if matches!(result, Err(Rejection::NoCapacity(_))) && !had_reserve {
             self.release_reserve()?;
         }
@@ -281,7 +296,8 @@ impl<F: FileSystem> DiskStorage<F> {
             // Sorting copies only payloads. A segment that is full of offset commits has none.
             let max_sort_bytes = state.logs.framed_payload_bytes() + snapshot_bytes;
             let sort_bytes = storage.sort_bytes(state).min(max_sort_bytes);
-            // Merging snapshots needs disk space for one more. Without it, the cycle would stall.
+            // Merging snapshots needs disk space for one more snapshot. Without that space, the
+            // cycle would stall.
             let needed_bytes = u64::from(size_bytes) + sort_bytes + snapshot_bytes;
             match class {
                 WriteClass::Deletion => storage.check_free_space(needed_bytes)?,
@@ -290,6 +306,7 @@ impl<F: FileSystem> DiskStorage<F> {
             storage.mark_full(NO_HEADROOM);
             storage.roll_segment(state, size_bytes)
         };
+
         let mut result = roll(self);
         if result.is_err() && class != WriteClass::Deletion {
             return result;
@@ -326,7 +343,8 @@ impl<F: FileSystem> DiskStorage<F> {
                 self.release_reserve()?;
             }
             match self.roll_regular_segment(state, 0) {
-                // An empty segment shares its name with the next one, so it must be in place first.
+                // An empty segment has the same name as the next segment, so it must be in place
+                // before another roll.
                 Ok(()) => return Ok(self.make_durable()?),
                 Err(Rejection::NoCapacity(_)) => {}
                 Err(rejection) => return Err(rejection),
@@ -338,6 +356,7 @@ impl<F: FileSystem> DiskStorage<F> {
                 return self.unpin_garbage(state);
             }
         }
+
         let missing_bytes = self.missing_reserve_bytes(state);
         if missing_bytes > 0 && self.sort_job.is_none() && !self.has_rewrite_work() {
             // The file system needs some space for its own metadata.
@@ -353,6 +372,7 @@ impl<F: FileSystem> DiskStorage<F> {
         // A sorted segment covers at least one entry.
         if self.wal.is_empty() {
             self.describe_predecessor(state);
+            // The entry may still fit if it omits the effects of its predecessor.
             if !self.wal.can_fit(encoded_len(&Command::NO_OP)) {
                 self.wal.set_predecessor(|_| ());
             }
@@ -380,17 +400,20 @@ impl<F: FileSystem> DiskStorage<F> {
             let is_retained = should_retain_wal(large_bytes, active.size_bytes());
             active.end.saturating_sub(if is_retained { large_bytes } else { 0 })
         });
-        copied_bytes + copied_bytes / 8 + self.marker_bytes + self.snapshot_bytes(state)
+        copied_bytes
+            + copied_bytes / FRAMING_DIVISOR
+            + self.marker_bytes
+            + self.snapshot_bytes(state)
     }
 
     fn missing_reserve_bytes(&self, state: &State) -> u64 {
         self.target_reserve_bytes(state).saturating_sub(self.space.reserve_bytes)
     }
 
-    /// Returns the size that the reserve should have. It must cover the case that another program takes
-    /// all free space just after a roll. Two WAL segments are then unsorted. Sorting each adds a
-    /// snapshot, and half a segment if the WAL segment is retained. That leaves one segment and two
-    /// snapshots for a small segment and a rewrite.
+    /// Returns the size that the reserve should have. It must cover the case that another program
+    /// takes all free space just after a roll. Two WAL segments are then unsorted. Sorting each
+    /// adds a snapshot, and half a segment if the WAL segment is retained. That leaves one segment
+    /// and two snapshots for a small segment and a rewrite.
     fn target_reserve_bytes(&self, state: &State) -> u64 {
         let segment_bytes = u64::from(self.next_segment_bytes(state));
         // A copy, or a run with other options, may have left larger segments.
@@ -399,8 +422,9 @@ impl<F: FileSystem> DiskStorage<F> {
         let mut target_bytes =
             segment_bytes + rewrite_bytes + RESERVED_SNAPSHOTS * self.snapshot_bytes(state);
         if self.is_active_segment_small() {
-            // A disk that held only one regular segment must be able to return to one.
-            target_bytes -= segment_bytes / 8;
+            // A disk that held only one regular segment must be able to return to a regular
+            // segment, although small segments now take their headroom.
+            target_bytes -= segment_bytes / SMALL_SEGMENT_HEADROOM_DIVISOR;
         }
         target_bytes.next_multiple_of(self.settings.step_bytes().into())
     }

@@ -18,11 +18,11 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
 
 use super::entry_buffer::{EntryBuffer, HUGE_PAGE_BYTES};
-use super::wal_format::{ENTRY_HEADER_BYTES, WalSegmentHeader, write_entry_header};
+use super::wal_format::{ENTRY_CRC_POS, ENTRY_HEADER_BYTES, WalSegmentHeader, write_entry_header};
 use super::zero_fill::ZeroFillTracker;
 use crate::command::Command;
 use crate::command::encoding::put_command_header;
-use crate::files::header::SEGMENT_HEADER_BYTES;
+use crate::files::header::{CRC_BYTES, SEGMENT_HEADER_BYTES};
 use crate::files::names::{TEMP_SUFFIX, wal_segment_name};
 use crate::files::real::RealFileSystem;
 use crate::files::{File, FileSystem, ReadFile};
@@ -33,6 +33,9 @@ use crate::predecessor::{JournalEnd, Predecessor};
 
 /// The maximum number of entry buffers that are pooled for reuse.
 const MAX_POOLED_BUFFERS: usize = 4;
+
+/// The capacity above which an entry buffer is freed instead of pooled.
+const MAX_POOLED_BUFFER_BYTES: usize = 2 * HUGE_PAGE_BYTES;
 
 /// The write-ahead log's active segment and open commit group.
 #[derive(Debug)]
@@ -140,7 +143,7 @@ impl<F: FileSystem> SharedWalWriter<F> {
 
     fn recycle_buffer(&self, entry: EntryBuffer) {
         let mut pooled = lock(&self.pooled);
-        if pooled.len() < MAX_POOLED_BUFFERS && entry.capacity() <= 2 * HUGE_PAGE_BYTES {
+        if pooled.len() < MAX_POOLED_BUFFERS && entry.capacity() <= MAX_POOLED_BUFFER_BYTES {
             pooled.push(entry);
         }
     }
@@ -280,7 +283,7 @@ impl<F: FileSystem> Wal<F> {
         let Some(active) = &self.active else { return Ok(true) };
         let file = files.open(&wal_segment_name(active.header.first_position))?;
         let mut header = [0; SEGMENT_HEADER_BYTES];
-        let mut checksum = [0; 4];
+        let mut checksum = [0; CRC_BYTES];
         file.read_at(0, &mut header)?;
         let mut is_stored =
             header == active.header.encode() && file.size_bytes()? == active.size_bytes();
@@ -345,10 +348,12 @@ impl<F: FileSystem> Wal<F> {
         assert!(active.end <= active.size_bytes(), "a commit group must fit into its segment");
         let zeros_end =
             self.zero_fill.padding_end(active.end - size_bytes..active.end, active.size_bytes());
+
         let capacity = HUGE_PAGE_BYTES.min(active.header.size_bytes as usize);
         let pooled = lock(&self.writer.pooled).pop().filter(|pooled| pooled.capacity() >= capacity);
         let next = pooled.unwrap_or_else(|| EntryBuffer::with_capacity(capacity));
         let mut write = mem::replace(&mut self.commit_group, next);
+
         let entry = &mut write.bytes_mut()[self.lead_bytes..];
         let position = self.end.position;
         let time_ms = self.commit_group_time_ms;
@@ -357,6 +362,7 @@ impl<F: FileSystem> Wal<F> {
         if (self.end.position - self.checked_position).is_power_of_two() {
             self.sampled_entries.push((pos + self.lead_bytes as u64, checksum));
         }
+
         self.predecessor.clear();
         self.open_commit_group_after(&mut write);
         if let Some(size_bytes) = zeros_end.and_then(|end| usize::try_from(end - pos).ok()) {
@@ -433,6 +439,7 @@ impl<F: FileSystem> Wal<F> {
         let header = WalSegmentHeader { journal_id, first_position, size_bytes, created_at_ms };
         let name = wal_segment_name(first_position);
         let mut file = files.create(&format!("{name}{TEMP_SUFFIX}"), size_bytes.into())?;
+
         self.block_bytes = if is_direct { file.enable_direct_io().unwrap_or(1) } else { 1 };
         let mut write = EntryBuffer::with_capacity(SEGMENT_HEADER_BYTES + self.block_bytes);
         write.push(&header.encode());

@@ -15,7 +15,9 @@ use std::ops::RangeInclusive;
 use crc32fast::Hasher;
 
 use crate::bytes::ByteReader;
-use crate::files::header::{FORMAT_VERSION, HeaderError, SEGMENT_HEADER_BYTES, validate_header};
+use crate::files::header::{
+    CRC_BYTES, HeaderError, SEGMENT_HEADER_BYTES, encode_header, validate_header,
+};
 use crate::identity::{JOURNAL_ID_BYTES, JournalId};
 use crate::offset::Position;
 use crate::predecessor::Predecessor;
@@ -23,7 +25,11 @@ use crate::predecessor::Predecessor;
 /// The first bytes of every segment.
 const MAGIC: [u8; 8] = *b"STRAUMW\n";
 
-pub(crate) const ENTRY_HEADER_BYTES: usize = 24;
+// The layout of an entry's header, which starts with the length of its body.
+pub(crate) const ENTRY_CRC_POS: usize = size_of::<u32>();
+const ENTRY_POSITION_POS: usize = ENTRY_CRC_POS + CRC_BYTES;
+const ENTRY_TIME_POS: usize = ENTRY_POSITION_POS + size_of::<Position>();
+pub(crate) const ENTRY_HEADER_BYTES: usize = ENTRY_TIME_POS + size_of::<u64>();
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct WalSegmentHeader {
@@ -37,16 +43,13 @@ pub(crate) struct WalSegmentHeader {
 
 impl WalSegmentHeader {
     pub(crate) fn encode(&self) -> [u8; SEGMENT_HEADER_BYTES] {
-        let mut bytes = [0; SEGMENT_HEADER_BYTES];
-        bytes[..8].copy_from_slice(&MAGIC);
-        bytes[8..12].copy_from_slice(&u32::from(FORMAT_VERSION).to_le_bytes());
-        bytes[12..16].copy_from_slice(&self.size_bytes.to_le_bytes());
-        bytes[16..32].copy_from_slice(self.journal_id.bytes());
-        bytes[32..40].copy_from_slice(&self.first_position.to_le_bytes());
-        bytes[40..48].copy_from_slice(&self.created_at_ms.to_le_bytes());
-        let crc = crc32fast::hash(&bytes[..60]);
-        bytes[60..].copy_from_slice(&crc.to_le_bytes());
-        bytes
+        let fields: [&[u8]; _] = [
+            &self.size_bytes.to_le_bytes(),
+            self.journal_id.bytes(),
+            &self.first_position.to_le_bytes(),
+            &self.created_at_ms.to_le_bytes(),
+        ];
+        encode_header(MAGIC, &fields)
     }
 
     /// # Errors
@@ -88,11 +91,11 @@ pub(crate) fn write_entry_header(
     time_ms: u64,
 ) -> u32 {
     let length = (entry.len() - ENTRY_HEADER_BYTES) as u32;
-    entry[..4].copy_from_slice(&length.to_le_bytes());
-    entry[8..16].copy_from_slice(&position.to_le_bytes());
-    entry[16..24].copy_from_slice(&time_ms.to_le_bytes());
-    let crc = entry_crc(journal_id, length, &entry[8..]);
-    entry[4..8].copy_from_slice(&crc.to_le_bytes());
+    entry[..ENTRY_CRC_POS].copy_from_slice(&length.to_le_bytes());
+    entry[ENTRY_POSITION_POS..ENTRY_TIME_POS].copy_from_slice(&position.to_le_bytes());
+    entry[ENTRY_TIME_POS..ENTRY_HEADER_BYTES].copy_from_slice(&time_ms.to_le_bytes());
+    let crc = entry_crc(journal_id, length, &entry[ENTRY_POSITION_POS..]);
+    entry[ENTRY_CRC_POS..ENTRY_POSITION_POS].copy_from_slice(&crc.to_le_bytes());
     crc
 }
 
@@ -103,7 +106,7 @@ pub(crate) fn read_entry<'a>(bytes: &'a [u8], journal_id: &JournalId) -> Option<
     let length = reader.u32()?;
     let crc = reader.u32()?;
     let end = ENTRY_HEADER_BYTES.checked_add(usize::try_from(length).ok()?)?;
-    let checksummed = bytes.get(8..end)?;
+    let checksummed = bytes.get(ENTRY_POSITION_POS..end)?;
     let position = reader.u64()?;
     let time_ms = reader.u64()?;
     let mut body = ByteReader(bytes.get(ENTRY_HEADER_BYTES..end)?);
@@ -129,7 +132,8 @@ fn entry_crc(journal_id: &JournalId, length: u32, rest: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// The checksums of a buffer's prefixes, from which that of any range follows in constant time.
+/// The checksums of a buffer's prefixes. The checksum of any range follows from them in constant
+/// time.
 pub(super) struct PrefixChecksums<'a> {
     bytes: &'a [u8],
     /// The checksums of the first 0, 1, 2, … blocks, as far as they have been needed.
@@ -155,7 +159,7 @@ impl<'a> PrefixChecksums<'a> {
         else {
             return false;
         };
-        let start = pos + 8;
+        let start = pos + ENTRY_POSITION_POS;
         let end = pos + ENTRY_HEADER_BYTES + length as usize;
         if length == 0 || end > self.bytes.len() || !positions.contains(&position) {
             return false;
@@ -189,11 +193,12 @@ mod tests {
     const PREDECESSOR: Predecessor<'_> = Predecessor { checksum: 3, effects: b"effects" };
 
     fn sample_header() -> WalSegmentHeader {
-        let journal_id = JournalId::new(*b"0123456789abcdef");
-        let first_position = 9;
-        let size_bytes = 512;
-        let created_at_ms = 1_000;
-        WalSegmentHeader { journal_id, first_position, size_bytes, created_at_ms }
+        WalSegmentHeader {
+            journal_id: JournalId::new(*b"0123456789abcdef"),
+            first_position: 9,
+            size_bytes: 512,
+            created_at_ms: 1_000,
+        }
     }
 
     fn sample_entry(position: Position) -> Vec<u8> {

@@ -1,8 +1,8 @@
 //! Large payloads that are only in a WAL segment that has not been sorted yet.
 //!
-//! Payloads stay in memory until they are sorted, so that consumers at the end of a log need no I/O.
-//! In a log that nobody is reading, a large payload is not copied there at all: its frame holds a
-//! [`WalRef`].
+//! Payloads stay in memory until they are sorted, so that consumers at the end of a log need no
+//! I/O. In a log that nobody is reading, a large payload is not copied to memory at all: its frame
+//! holds a [`WalRef`].
 
 use std::io;
 use std::sync::Arc;

@@ -162,18 +162,21 @@ impl<F: FileSystem> Engine<F> {
         if let Storage::Disk(disk) = &self.storage {
             disk.readers.record_read(slot, self.state.time_ms);
         }
+
         let from = from.max(log.start_offset());
         let end = end.min(log.high_watermark);
         let mut log_budget = budget.for_log(max_bytes);
         if from >= end || log_budget.is_exhausted() {
             return None;
         }
+
         let storage = self.cold_storage();
         if from < log.first_offset_in_memory()
             && let Some(storage) = storage
         {
             let offsets = log.first_offset_in_memory() - from;
-            // A new segment also has payloads that are still in memory, and are not charged.
+            // A new segment may also hold payloads that are still in memory. Those are not charged
+            // here, so the read must stop before them.
             log_budget.limit_to(offsets, log.cold_bytes());
             budget.spend(log_budget.remaining_bytes());
             return Some(ReadPlan::from_cold_storage(
@@ -185,6 +188,7 @@ impl<F: FileSystem> Engine<F> {
                 log.end_bytes(),
             ));
         }
+
         let payloads = log.read_before(end, from, &mut log_budget);
         if payloads.is_empty() {
             return None;
@@ -227,12 +231,17 @@ impl<F: FileSystem> Engine<F> {
     /// truncated or compacted payloads. Returns `None` if the index is empty, or if the log's own
     /// payloads still start at or before offset `trimmed_to`.
     pub fn trim_aborted_index(&self, log: &str, trimmed_to: Offset) -> Option<AbortedIndexTrim> {
-        let before =
-            Some(self.state.logs.get(log)?.start_offset()).filter(|it| *it > trimmed_to)?;
+        let before = self.state.logs.get(log)?.start_offset();
+        if before <= trimmed_to {
+            return None;
+        }
         let name = [log, ABORTED_INDEX_SUFFIX].concat();
         let (slot, index) = self.state.logs.find(&name)?;
-        let entries =
-            Some(index.start_offset()..index.high_watermark).filter(|it| !it.is_empty())?;
+        let entries = index.start_offset()..index.high_watermark;
+        if entries.is_empty() {
+            return None;
+        }
+        // An entry's timestamp field holds the offset of the control record.
         let search = self.search_log(slot, index, 0, SearchTarget::Time(before));
         Some(AbortedIndexTrim { before, name, entries, search })
     }
@@ -263,6 +272,7 @@ impl<F: FileSystem> Engine<F> {
                 SearchThreshold::CumulativeBytes(log.end_bytes().saturating_sub(bytes))
             }
         };
+
         let start_offset = from.min(log.next_offset()).max(log.start_offset());
         let first = log.first_offset_in_memory().max(start_offset);
         let may_match = threshold.is_reached(log.end_bytes(), log.max_time_ms());
@@ -350,8 +360,8 @@ impl<F: FileSystem> Engine<F> {
         })
     }
 
-    /// Returns the committed offsets of all groups, each with its group and log, starting where
-    /// that of `group` and `log` would be. The order is fixed, and starts at the empty names.
+    /// Returns the committed offsets of all groups, each with its group and log, starting where the
+    /// offset of `group` and `log` would be. The order is fixed, and starts at the empty names.
     pub fn committed_offsets_from(
         &self,
         group: &str,
@@ -409,9 +419,9 @@ impl<F: FileSystem> Engine<F> {
         self.state.in_flight_index().allowance(group, budget)
     }
 
-    /// Gives the acknowledgements of a write batch one range for each of the session's runs in them.
-    /// Their effect is the same, but their size then reflects the time to apply them. Only size
-    /// limits a journal entry, and what is replayed at startup.
+    /// Gives the acknowledgements of a write batch one range for each of the session's runs in
+    /// them. Their effect is the same, but their size then reflects the time to apply them. That
+    /// matters because only size limits a journal entry, and what is replayed at startup.
     pub fn split_share_ranges(&self, batch: &mut WriteBatch) {
         if batch.validate().is_err() {
             return;
@@ -445,7 +455,7 @@ impl<F: FileSystem> Engine<F> {
     }
 
     /// Returns the transactional id that a producer id is assigned to. A producer id is never
-    /// assigned to another one.
+    /// assigned to another transactional id.
     pub fn transactional_id(&self, producer_id: u64) -> Option<&str> {
         self.state.transactional_id(producer_id)
     }
@@ -506,7 +516,8 @@ impl<F: FileSystem> Engine<F> {
     }
 
     /// Returns whether a write batch would only renew the time of committed offsets: its conditions
-    /// hold, and each command repeats an offset commit from `since_ms` (Unix milliseconds) or later.
+    /// hold, and each command repeats an offset commit from `since_ms` (Unix milliseconds) or
+    /// later.
     pub fn repeats_offset_commits(&self, write_batch: &WriteBatch, since_ms: u64) -> bool {
         let is_repeated = |command| {
             let Command::CommitOffset { group, log, offset, metadata, .. } = command else {
@@ -529,8 +540,8 @@ impl<F: FileSystem> Engine<F> {
         self.state.size()
     }
 
-    /// Estimates by how many bytes a command would grow [`StateSize::bytes`], apart from hidden logs
-    /// and from [what a transaction frees](Self::transaction_growth) when it ends.
+    /// Estimates by how many bytes a command would grow [`StateSize::bytes`], apart from hidden
+    /// logs and from [what a transaction frees](Self::transaction_growth) when it ends.
     pub fn growth_bytes(&self, command: &Command<'_>) -> u64 {
         self.state.growth_bytes(command)
     }
@@ -541,8 +552,8 @@ impl<F: FileSystem> Engine<F> {
         self.state.transaction_growth(write_batch)
     }
 
-    /// Estimates the memory of the participants and staged offsets of a producer's open transaction,
-    /// in bytes. Visits each of them.
+    /// Estimates the memory of the participants and staged offsets of a producer's open
+    /// transaction, in bytes. Visits each of them.
     pub fn transaction_bytes(&self, producer_id: u64) -> u64 {
         let id = self.state.transactional_id(producer_id);
         id.and_then(|id| self.state.transaction(id)).map_or(0, Transaction::content_bytes)

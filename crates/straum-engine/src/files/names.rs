@@ -29,7 +29,9 @@ pub(crate) fn sorted_segment_name(first_position: Position, generation: u32) -> 
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FileKind {
+    /// A WAL segment, with its first position.
     Wal(Position),
+    /// A sorted segment, with its first position and its generation.
     Sorted(Position, u32),
     /// A file whose creation was interrupted.
     Unfinished,

@@ -63,17 +63,17 @@ impl fmt::Display for OpenError {
         match self {
             Self::InvalidOptions(reason) => f.write_str(reason),
             Self::NoJournal => f.write_str(
-                "no existing data was found and creation is disabled; check that the disk is mounted",
+                "no existing data was found and creation is disabled; check that the disk is \
+                 mounted",
             ),
             Self::Io { file, error } => write!(f, "cannot read or write {file}: {error}"),
             Self::JournalIdMismatch { file } => {
                 write!(f, "{file} belongs to a different data directory")
             }
-            Self::UnsupportedVersion { file, version } => write!(f, "{file} {}", UnsupportedVersion(*version)),
-            Self::Missing { file } => write!(
-                f,
-                "{file} is missing from the sequence of segments"
-            ),
+            Self::UnsupportedVersion { file, version } => {
+                write!(f, "{file} {}", UnsupportedVersion(*version))
+            }
+            Self::Missing { file } => write!(f, "{file} is missing from the sequence of segments"),
             Self::Forked { file } => write!(
                 f,
                 "{file} does not continue the files before it: they are from different backups"
@@ -83,7 +83,8 @@ impl fmt::Display for OpenError {
             ),
             Self::Corrupt { file, byte } => write!(
                 f,
-                "{file} is corrupt at byte {byte}, and a crash cannot have caused this; no file was modified"
+                "{file} is corrupt at byte {byte}, and a crash cannot have caused this; no file \
+                 was modified"
             ),
         }
     }

@@ -22,6 +22,8 @@ use crate::platform;
 /// Only the owner may enter a new directory, because its files hold records and credentials.
 const DIRECTORY_MODE: u32 = 0o700;
 
+const FILE_MODE: rustix::fs::RawMode = 0o644;
+
 /// The maximum size of one buffered write. Linux allocates page cache memory for a whole write at
 /// once. On a virtual machine, that can cost four times as much CPU for writes of 2 MiB or more.
 const MAX_BUFFERED_WRITE_BYTES: usize = 512 * 1024;
@@ -157,7 +159,7 @@ impl RealFileSystem {
 
     fn open_file(&self, name: &str, flags: OFlags) -> io::Result<fs::File> {
         let flags = flags | self.access | OFlags::CLOEXEC;
-        let mode = Mode::from_raw_mode(0o644);
+        let mode = Mode::from_raw_mode(FILE_MODE);
         Ok(retry_on_intr(|| openat(&self.dir, name, flags, mode))?.into())
     }
 }
@@ -205,7 +207,8 @@ impl FileSystem for RealFileSystem {
     fn remove(&self, name: &str) -> io::Result<()> {
         let handle = self.open_file(name, OFlags::empty());
         unlinkat(&self.dir, name, AtFlags::empty())?;
-        // The thread must not exit while it is being detached (glibc bug 19951).
+        // The thread must not exit while it is being detached (glibc bug 19951). It therefore waits
+        // for the file, which is sent only after its `JoinHandle` has been dropped.
         let (sender, receiver) = mpsc::channel();
         let free = move || truncate_incrementally(&receiver.recv().ok()??).ok();
         thread::Builder::new().name("remove".into()).spawn(free).ok();

@@ -21,6 +21,9 @@ mod directory;
 #[cfg(test)]
 mod tests;
 
+/// The block size of direct I/O, unless the file is small.
+const MAX_BLOCK_BYTES: usize = 4_096;
+
 /// A fault to inject into a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskFault {
@@ -380,9 +383,9 @@ impl File for SimulatedFile {
     /// Uses 4 KiB blocks, or divides a small file into four blocks.
     fn enable_direct_io(&mut self) -> Option<usize> {
         let size_bytes = lock(&self.content).size();
-        self.block_bytes = [4_096, size_bytes / 4]
-            .into_iter()
-            .find(|block| (1..=4_096).contains(block) && size_bytes.is_multiple_of(*block))?;
+        self.block_bytes = [MAX_BLOCK_BYTES, size_bytes / 4].into_iter().find(|block| {
+            (1..=MAX_BLOCK_BYTES).contains(block) && size_bytes.is_multiple_of(*block)
+        })?;
         Some(self.block_bytes)
     }
 

@@ -23,6 +23,9 @@ const BLOCK_BYTES: u32 = 4_096;
 /// The size from which a single read saturates the disk.
 const LARGE_PREFETCH_BYTES: u64 = 512 * 1024;
 
+/// The nice value with the lowest CPU priority.
+const MAX_NICE: i32 = 19;
+
 /// If the file system lacks `fallocate`, only sets the size.
 pub fn preallocate(file: &File, size_bytes: u64) -> io::Result<()> {
     if size_bytes == 0 {
@@ -85,7 +88,7 @@ pub fn enlarge_pipe(pipe: &File, size_bytes: usize) {
 }
 
 pub fn lower_thread_priority() {
-    rustix::process::setpriority_process(None, 19).ok();
+    rustix::process::setpriority_process(None, MAX_NICE).ok();
 }
 
 pub fn fill_random(buffer: &mut [u8]) -> io::Result<()> {

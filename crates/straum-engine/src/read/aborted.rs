@@ -51,8 +51,8 @@ pub struct AbortedIndexTrim {
 }
 
 impl AbortedIndexTrim {
-    /// Returns the write that deletes the obsolete entries, or `None` if there are none. It must not
-    /// be applied to a new log of the same name. May block, and may be called on any thread.
+    /// Returns the write that deletes the obsolete entries, or `None` if there are none. The write
+    /// must not be applied to a new log of the same name. May block, and may run on any thread.
     ///
     /// # Errors
     /// Returns [`ReadError`] if a read fails. A retry may succeed.
@@ -83,7 +83,8 @@ impl AbortedIndexEntry {
 impl AbortedTransactionSearch {
     /// Returns the size of the index entries that the plan has copied, in bytes.
     pub fn memory_bytes(&self) -> usize {
-        let copies = self.recent.chunk_slices().filter(|it| matches!(it, ChunkSlice::Copied(_)));
+        let slices = self.recent.chunk_slices();
+        let copies = slices.filter(|slice| matches!(slice, ChunkSlice::Copied(_)));
         copies.map(|slice| slice.bytes().len()).sum()
     }
 
@@ -154,7 +155,11 @@ impl AbortedTransactionSearch {
         for AbortedIndexEntry { transaction, last_stable_offset } in
             candidates.filter_map(|entry| AbortedIndexEntry::decode(entry.bytes))
         {
-            if transaction.first_offset < to && !visitor(transaction) || last_stable_offset >= to {
+            if transaction.first_offset < to && !visitor(transaction) {
+                return true;
+            }
+            // Every transaction that was aborted later began at or after this last stable offset.
+            if last_stable_offset >= to {
                 return true;
             }
         }

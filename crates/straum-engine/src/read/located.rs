@@ -17,6 +17,9 @@ const MAX_PREFETCH_GAP_BYTES: u64 = 4 * 1024;
 /// file.
 const READAHEAD_THRESHOLD_BYTES: u64 = 2 * 1024 * 1024;
 
+/// The length of the readahead, as a multiple of the range that triggered it.
+const READAHEAD_FACTOR: u64 = 4;
+
 /// A file that holds large payloads.
 pub(crate) trait PayloadFile: fmt::Debug + Send + Sync {
     /// Reads the payload at byte `pos` and verifies its checksum. Returns `false` if the payload is
@@ -94,7 +97,8 @@ impl StoredPayload {
                 first.file.prefetch(first.pos..end(last));
                 let run_bytes = end(last) - first.pos;
                 if run_bytes >= READAHEAD_THRESHOLD_BYTES {
-                    readahead.push((Arc::clone(&first.file), end(last)..end(last) + 4 * run_bytes));
+                    let ahead = end(last)..end(last) + READAHEAD_FACTOR * run_bytes;
+                    readahead.push((Arc::clone(&first.file), ahead));
                 }
             }
         }

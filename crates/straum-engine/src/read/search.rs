@@ -114,7 +114,8 @@ fn search_from_end(
     let end_bytes = in_log.end_bytes;
     let start_offset = in_log.cold.as_ref().map_or(Offset::MAX, |(_, log)| log.start_offset);
     let found = in_log.execute().map_err(|mut failed| {
-        // The prefix is ruled out only if a payload after it is.
+        // Unless the search has ruled out a payload after the prefix, the match may still be in the
+        // prefix.
         if failed.searched_to <= start_offset {
             failed.searched_to = 0;
         }

@@ -144,6 +144,7 @@ impl AppliedState {
             }
             on_applied(group, &results);
         }
+
         let grown = self.engine.sync(now)?;
         self.end = JournalEnd { position: self.end.position + 1, checksum: entry.checksum };
         self.is_end_applied = true;

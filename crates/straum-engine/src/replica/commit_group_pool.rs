@@ -47,8 +47,10 @@ impl CommitGroupPool {
     /// Returns the internal commit groups that are due to be forwarded. They stay in the pool, and
     /// are due again after `interval_ns`.
     pub(super) fn copy_internal(&mut self, now_ns: u64, interval_ns: u64) -> Vec<Arc<[u8]>> {
-        let due =
-            self.groups.iter_mut().filter(|it| it.is_internal && it.next_copy_at_ns <= now_ns);
+        let is_due = |pooled: &&mut PooledCommitGroup| {
+            pooled.is_internal && pooled.next_copy_at_ns <= now_ns
+        };
+        let due = self.groups.iter_mut().filter(is_due);
         due.map(|pooled| {
             pooled.next_copy_at_ns = now_ns + interval_ns;
             Arc::clone(&pooled.bytes)
@@ -75,6 +77,7 @@ impl CommitGroupPool {
         if applied.is_commit_group_settled(instance, number) || self.groups.iter().any(supersedes) {
             return;
         }
+
         self.groups.retain(|pooled| pooled.instance != instance);
         let bytes: Arc<[u8]> = group.to_bytes().into();
         let mut size_bytes: usize = self.groups.iter().map(|pooled| pooled.bytes.len()).sum();
@@ -83,6 +86,7 @@ impl CommitGroupPool {
         {
             size_bytes -= self.groups.remove(oldest).bytes.len();
         }
+
         let mut write_batches = group.write_batches();
         let is_list_update = write_batches.next().is_some_and(|first| {
             matches!(first.commands[..], [Command::SetRegister { name: SEGMENT_LIST_REGISTER, .. }])
@@ -147,7 +151,7 @@ mod tests {
         body
     }
 
-    /// A large commit group that cannot share an entry must still be selected eventually.
+    /// A commit group that is too large to join others in an entry must still be selected.
     #[test]
     fn small_commit_groups_do_not_starve_large_one() {
         let mut pool = CommitGroupPool::default();

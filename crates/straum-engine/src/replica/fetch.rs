@@ -19,9 +19,12 @@ const MAX_ENTRY_WINDOW: u64 = 64;
 /// The maximum number of concurrent requests for runs.
 const MAX_RUN_WINDOW: u64 = 16;
 
-/// The maximum total size of buffered out-of-order entries, in bytes (16 MiB). The last ones are
-/// dropped if they do not fit, and fetched again later.
+/// The maximum total size of buffered out-of-order entries, in bytes (16 MiB). The entries with the
+/// highest positions are dropped if they do not fit, and fetched again later.
 const MAX_BUFFERED_BYTES: usize = 16 << 20;
+
+/// The expected size of an entry loses this fraction with each smaller entry.
+const SIZE_DECAY_DIVISOR: usize = 8;
 
 #[derive(Debug)]
 pub(super) struct EntryFetcher {
@@ -114,7 +117,9 @@ impl EntryFetcher {
         now_ns: u64,
     ) {
         self.mark_exists(position, now_ns);
-        self.expected_entry_bytes = entry.len().max(self.expected_entry_bytes / 8 * 7);
+        let decayed_bytes =
+            self.expected_entry_bytes / SIZE_DECAY_DIVISOR * (SIZE_DECAY_DIVISOR - 1);
+        self.expected_entry_bytes = entry.len().max(decayed_bytes);
         if position < next || self.buffered.contains_key(&position) {
             return;
         }
@@ -272,6 +277,7 @@ impl EntryFetcher {
         // The responses must fit in the buffer.
         let fitting = (MAX_BUFFERED_BYTES / self.expected_entry_bytes.max(1)).max(1);
         let end = end.min(next + fitting as u64);
+
         let in_run = |position: &Position| {
             if *position < probe_end {
                 return false; // The proposal is waiting for this entry and requests it only once.

@@ -22,7 +22,7 @@ use crate::bytes::{ByteReader, put_bytes, put_varint};
 use crate::command::Command;
 use crate::command::encoding::put_command;
 use crate::command::write_batch::DecodedWriteBatch;
-use crate::files::header::{FORMAT_VERSION, UnsupportedVersion};
+use crate::files::header::{CRC_BYTES, FORMAT_VERSION, UnsupportedVersion};
 use crate::identity::{JOURNAL_ID_BYTES, JournalId};
 use crate::offset::Position;
 use crate::predecessor::{JournalEnd, Predecessor};
@@ -32,6 +32,13 @@ const RUN: u8 = 2;
 const ANNOUNCE: u8 = 4;
 const FORWARD: u8 = 5;
 const HEARTBEAT: u8 = 6;
+
+/// The byte position of an envelope's checksum, after the version, the kind and the identity.
+const ENVELOPE_CRC_POS: usize = 2 + JOURNAL_ID_BYTES;
+const ENVELOPE_HEADER_BYTES: usize = ENVELOPE_CRC_POS + CRC_BYTES;
+
+/// The usual size of a commit group's instance, number and length, rounded up.
+const GROUP_HEADER_BYTES: usize = 24;
 
 /// An error decoding a journal object or a peer message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +73,7 @@ struct VerifiedEnvelope<'a> {
 }
 
 fn encode_envelope(kind: u8, identity: &JournalId, index: u64, body: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(2 + JOURNAL_ID_BYTES + 4 + body.len());
+    let mut bytes = Vec::with_capacity(ENVELOPE_HEADER_BYTES + body.len());
     bytes.extend_from_slice(&[FORMAT_VERSION, kind]);
     bytes.extend_from_slice(identity.bytes());
     let crc = identity.checksum(&[FORMAT_VERSION.into(), kind.into(), index], body);
@@ -85,7 +92,7 @@ pub fn entry_checksum(bytes: &[u8], position: Position) -> Result<u32, FormatErr
 
 /// Returns the checksum that the first bytes of an entry state, without verifying it.
 pub fn stated_entry_checksum(head: &[u8]) -> Option<u32> {
-    ByteReader(head.get(2 + JOURNAL_ID_BYTES..)?).u32()
+    ByteReader(head.get(ENVELOPE_CRC_POS..)?).u32()
 }
 
 fn decode_envelope(bytes: &[u8], index: u64) -> Result<VerifiedEnvelope<'_>, FormatError> {
@@ -102,7 +109,7 @@ fn decode_envelope(bytes: &[u8], index: u64) -> Result<VerifiedEnvelope<'_>, For
     };
     match (version, decode()) {
         (FORMAT_VERSION, Some(envelope)) => Ok(envelope),
-        // If the checksum is this version's, the version byte is corrupt.
+        // If the checksum is valid for this build's version, only the version byte is corrupt.
         (FORMAT_VERSION | 0, None) | (_, Some(_)) => Err(FormatError::Malformed),
         (version, None) => Err(FormatError::Version(version)),
     }
@@ -126,7 +133,7 @@ impl<'a> CommitGroup<'a> {
     }
 
     pub(crate) fn to_bytes(self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(24 + self.body.len());
+        let mut bytes = Vec::with_capacity(GROUP_HEADER_BYTES + self.body.len());
         bytes.extend_from_slice(&self.instance.to_le_bytes());
         put_varint(self.number, &mut bytes);
         put_bytes(self.body, &mut bytes);
@@ -170,7 +177,8 @@ pub(crate) fn encode_entry<'a>(
     encode_envelope(ENTRY, identity, position, &body)
 }
 
-/// Encodes an entry without any effect that continues a journal at `end`. `instance` must be unique.
+/// Encodes an entry without any effect that continues a journal at `end`. `instance` must be
+/// unique.
 pub fn encode_empty_entry(
     identity: &JournalId,
     end: JournalEnd,

@@ -19,8 +19,8 @@ use crate::objects::location::ObjectLocation;
 use crate::offset::Position;
 use crate::state::instances::{FINAL_COMMIT_GROUP, MAX_INSTANCES};
 
-/// The maximum number of instances terminated at once. Each one evicts another from the instance
-/// table, and live instances need time to write before they become the oldest.
+/// The maximum number of instances terminated at once. Each terminated instance evicts another from
+/// the instance table, and live instances need time to write before they become the oldest.
 const MAX_TERMINATED_INSTANCES: usize = MAX_INSTANCES / 4;
 
 /// Unlisted segments that can be deleted once the segment list has moved past `epoch`.
@@ -69,6 +69,7 @@ impl Replica {
         {
             return Vec::new();
         }
+
         let live = self.live_objects();
         let mut garbage = Vec::new();
         let mut segments = BTreeSet::new();
@@ -98,6 +99,7 @@ impl Replica {
         for instance in to_terminate.into_iter().take(MAX_TERMINATED_INSTANCES) {
             self.terminate_instance(instance);
         }
+
         let Some(mut list) = self.applied.segment_tracker().map(|segments| segments.list.clone())
         else {
             return garbage;

@@ -188,7 +188,8 @@ impl fmt::Display for ReplicaFailure {
             Self::EntryOverwritten { position } => {
                 write!(
                     f,
-                    "this replica fell too far behind: journal entry {position} is no longer retained"
+                    "this replica fell too far behind: journal entry {position} is no longer \
+                     retained"
                 )
             }
             Self::DeclaredDead => f.write_str(

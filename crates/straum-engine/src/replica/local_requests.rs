@@ -15,6 +15,9 @@ use crate::state::instances::FINAL_COMMIT_GROUP;
 /// The maximum total size of the queue, in bytes (64 MiB), unless it holds a single request.
 const MAX_QUEUED_BYTES: usize = 64 << 20;
 
+/// The queue asks for more requests while it holds less than this many full commit groups.
+const TARGET_QUEUED_GROUPS: usize = 8;
+
 #[derive(Debug)]
 pub(super) struct LocalRequestQueue {
     instance: u64,
@@ -36,7 +39,7 @@ pub(super) struct LocalRequestQueue {
     pub(super) has_backpressure: bool,
 }
 
-/// The commands of one request, or of several requests that must share a commit group.
+/// The commands of one request, or of several requests that must be in the same commit group.
 #[derive(Debug, Default)]
 struct QueuedRequest {
     /// The token and command count of each request, in order.
@@ -91,7 +94,7 @@ impl LocalRequestQueue {
         Ok(())
     }
 
-    /// Like [`push`](Self::push), for a request that may overtake those.
+    /// Like [`push`](Self::push), for a request that may overtake the ordinary requests.
     pub(super) fn push_urgent(
         &mut self,
         token: RequestToken,
@@ -129,14 +132,14 @@ impl LocalRequestQueue {
 
     /// Returns whether the queue should be given more requests.
     pub(super) fn has_capacity(&self) -> bool {
-        self.queued_bytes < 8 * self.profile.max_group_bytes()
+        self.queued_bytes < TARGET_QUEUED_GROUPS * self.profile.max_group_bytes()
     }
 
     /// Cancels a request, unless it is already in a commit group.
     pub(super) fn cancel(&mut self, token: RequestToken) {
         let Some(sequence) = self.sequence_by_token.remove(&token) else { return };
-        self.queued_bytes -= self.queue.remove(&sequence).map_or(0, |it| it.body.len());
-        self.urgent_bytes -= self.urgent.remove(&sequence).map_or(0, |it| it.body.len());
+        self.queued_bytes -= self.queue.remove(&sequence).map_or(0, |request| request.body.len());
+        self.urgent_bytes -= self.urgent.remove(&sequence).map_or(0, |request| request.body.len());
     }
 
     /// Returns whether any request is in flight, or ready to be.
@@ -145,7 +148,7 @@ impl LocalRequestQueue {
     }
 
     fn may_seal(&self) -> bool {
-        !(self.urgent.is_empty() && (self.queue.is_empty() || self.has_backpressure))
+        !self.urgent.is_empty() || !self.queue.is_empty() && !self.has_backpressure
     }
 
     pub(super) fn pending_forward(&self) -> Option<PendingForward> {

@@ -1,8 +1,8 @@
 //! Decides which segments to merge, from their sizes alone.
 //!
 //! Small segments are merged eight at a time, until they exceed 128 MiB. Merging those again would
-//! write every payload once more, so that happens only while the segment list is long. It ends when
-//! no two neighbors fit into one segment, so they then average over 512 MiB.
+//! write every payload once more, so that happens only while the segment list is long. Merging ends
+//! when no two neighbors fit into one segment, so the segments then average over 512 MiB.
 
 use std::ops::Range;
 
@@ -48,8 +48,11 @@ fn select_tier(segments: &[MergeCandidate]) -> Option<Range<usize>> {
         .windows(MERGE_FAN_IN)
         .enumerate()
         .filter(|(_, window)| window.iter().all(is_small) && is_balanced(window))
-        .map(|(start, window)| (start, window.iter().map(|it| it.copied_bytes).sum::<u64>()));
+        .map(|(start, window)| {
+            (start, window.iter().map(|segment| segment.copied_bytes).sum::<u64>())
+        });
     let lowest_bytes = costs.clone().map(|(_, bytes)| bytes).min()?;
+    // Windows within a factor of two count as equally cheap.
     let (start, _) = costs.find(|(_, bytes)| *bytes <= 2 * lowest_bytes)?;
     Some(start..start + MERGE_FAN_IN)
 }
@@ -83,7 +86,7 @@ mod tests {
     fn merge_all(segments: &mut Vec<MergeCandidate>, is_list_long: bool) -> u64 {
         let mut written_bytes = 0;
         while let Some(range) = select_merge(segments, is_list_long) {
-            let bytes = segments[range.clone()].iter().map(|it| it.copied_bytes).sum();
+            let bytes = segments[range.clone()].iter().map(|segment| segment.copied_bytes).sum();
             assert!(bytes <= MAX_SEGMENT_BYTES);
             segments.splice(range, [segment(bytes, 0)]);
             written_bytes += bytes;
@@ -106,7 +109,8 @@ mod tests {
                         written_bytes += merge_all(&mut segments, is_list_long);
                     }
                 }
-                let sizes: Vec<_> = segments.iter().map(|it| it.copied_bytes / MIB).collect();
+                let sizes: Vec<_> =
+                    segments.iter().map(|segment| segment.copied_bytes / MIB).collect();
                 let old = &sizes[..sizes.len() - RECENT_SEGMENTS - MERGE_FAN_IN];
                 let mean_mib = old.iter().sum::<u64>() / old.len() as u64;
                 assert!(mean_mib >= min_mib, "{burst}: {sizes:?}");

@@ -21,6 +21,10 @@ const CLIENT_TURNAROUND_NS: u64 = MILLISECOND_NS;
 /// The window over which the command rate is measured.
 const RATE_WINDOW_NS: u64 = 100 * MILLISECOND_NS;
 
+/// A command that arrives within this fraction of the minimum wait after an entry is taken for a
+/// reaction to that entry.
+const REACTION_DIVISOR: u64 = 4;
+
 /// Settings for how long a replica waits for more commands after an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PacingSettings {
@@ -66,8 +70,8 @@ pub(super) enum ProposerRole {
 #[derive(Debug)]
 pub(super) struct Pacer {
     settings: PacingSettings,
-    /// Whether a combiner waits for forwarded commit groups. With a database, those that miss an
-    /// entry are better served by the next one.
+    /// Whether a combiner waits for forwarded commit groups. With a database, a group that misses
+    /// an entry is better served by the next entry.
     has_lead: bool,
     /// The time at which the last entry was applied.
     applied_at_ns: Option<u64>,
@@ -113,7 +117,7 @@ impl Pacer {
     /// come from clients that were waiting for that entry, and do not suggest that more will
     /// follow.
     pub(super) fn record_command(&mut self, now_ns: u64) {
-        let turnaround_ns = self.settings.min_wait_ns / 4;
+        let turnaround_ns = self.settings.min_wait_ns / REACTION_DIVISOR;
         if self.applied_at_ns.is_none_or(|at_ns| now_ns >= at_ns + turnaround_ns) {
             self.last_command_at_ns = now_ns;
         }

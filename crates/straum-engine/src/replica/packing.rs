@@ -28,6 +28,9 @@ const MAX_SOURCE_OBJECTS: usize = 64;
 /// name them all.
 pub(crate) const MAX_OBJECT_RANGES: usize = 64;
 
+/// At most one in this many objects of the retained ranges may be there only to bridge a gap.
+const MAX_BRIDGED_ONE_IN: u64 = 4;
+
 /// The maximum size of a packed object, in bytes.
 const MAX_PACKED_OBJECT_BYTES: u64 = 512 << 20;
 
@@ -86,6 +89,7 @@ pub(super) fn pack_segment(
     if sources.is_empty() {
         return Ok(None);
     }
+
     let mut targets = Vec::new();
     while sources.values().any(|source| source.target_index == targets.len()) {
         targets.push(write_packed_object(
@@ -95,6 +99,8 @@ pub(super) fn pack_segment(
             object_store,
         )?);
     }
+
+    // The merge visits the pointers in the order in which their payloads were packed.
     let mut is_complete = true;
     let mut relocate = |chunk: Chunk| {
         rewrite_pointers(&chunk, |pointer, size_bytes| {
@@ -118,6 +124,7 @@ pub(super) fn pack_segment(
     if !is_complete || targets.iter().any(|target| target.crcs.len() > 0) {
         return Err(ReadError::Corrupt { file: segment.sorted.name(), byte: 0 });
     }
+
     let sorted = SortedSegment { header: merge.header, trailer };
     let segment = InMemorySegment { sorted, bytes: Arc::new(writer.into_bytes()) };
     data_objects.push(DataObjectRange { instance, first: 1, last: targets.len() as u64 });
@@ -157,12 +164,12 @@ fn select_objects_to_pack(
         if count == MAX_SOURCE_OBJECTS
             || (count > 0 && bytes + source.live_bytes > MAX_PACKED_OBJECT_BYTES)
         {
-            target_index = target_index + 1;
+            target_index += 1;
             count = 0;
             bytes = 0;
         }
-        count = count + 1;
-        bytes = bytes + source.live_bytes;
+        count += 1;
+        bytes += source.live_bytes;
         source.target_index = target_index;
     }
     Ok((sources, retained))
@@ -172,9 +179,11 @@ fn select_objects_to_pack(
 /// and so include a few other objects. If they would include too many, only the longest gap-free
 /// ranges are returned.
 fn retained_ranges(objects: &BTreeSet<(u64, u64)>) -> Vec<DataObjectRange> {
+    // One range is left for the packed objects.
     let ranges = DataObjectRange::covering(objects, MAX_OBJECT_RANGES - 1);
     let count: u64 = ranges.iter().map(|range| range.last - range.first + 1).sum();
-    if ranges.len() < MAX_OBJECT_RANGES && count - objects.len() as u64 <= count / 4 {
+    let bridged_count = count - objects.len() as u64;
+    if ranges.len() < MAX_OBJECT_RANGES && bridged_count <= count / MAX_BRIDGED_ONE_IN {
         return ranges;
     }
     let mut ranges = DataObjectRange::covering(objects, usize::MAX);
@@ -217,6 +226,7 @@ fn write_packed_object(
             remaining.push((pointer, size_bytes));
         }
     })?;
+
     let number = target_index as u64 + 1;
     let mut remaining = &remaining[..];
     let mut byte_offset = 0;
@@ -436,6 +446,7 @@ mod tests {
         let (state, segment) = scattered_segment(1, &store);
         assert!(pack_segment(&segment, &log_start_lookup(&state), 7, &store).unwrap().is_none());
     }
+
     #[test]
     fn retained_ranges_bridge_small_gaps_or_keep_longest() {
         let count = |exists: fn(u64) -> bool| {

@@ -17,6 +17,10 @@ const HEARTBEAT_ANNOUNCEMENTS: u32 = 4;
 /// A missed announcement is forgotten after this many local entries in a row.
 const UNCONTESTED_ENTRIES: u32 = 64;
 
+/// The bounds on how long a replica waits for the announcement of an entry that is known to exist.
+const MIN_ANNOUNCEMENT_GRACE_NS: u64 = 2 * MILLISECOND_NS;
+const MAX_ANNOUNCEMENT_GRACE_NS: u64 = SECOND_NS / 2;
+
 #[derive(Debug)]
 pub(super) struct PeerTracker {
     states: Vec<PeerState>,
@@ -25,7 +29,7 @@ pub(super) struct PeerTracker {
     /// Whether the newest entries from peers had to be read from the store because no announcement
     /// arrived.
     pub(super) missed_announcements: bool,
-    /// The number of entries created locally since one had to be read from the store.
+    /// The number of entries created locally since an entry last had to be read from the store.
     uncontested_entries: u32,
 }
 
@@ -138,7 +142,7 @@ impl PeerTracker {
         if self.missed_announcements {
             0
         } else {
-            round_trip.mean_ns.clamp(2 * MILLISECOND_NS, SECOND_NS / 2)
+            round_trip.mean_ns.clamp(MIN_ANNOUNCEMENT_GRACE_NS, MAX_ANNOUNCEMENT_GRACE_NS)
         }
     }
 

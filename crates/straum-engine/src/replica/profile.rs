@@ -6,6 +6,16 @@ use super::{MILLISECOND_NS, SECOND_NS};
 /// bytes. A larger entry would stall the journal.
 pub(super) const MAX_DATABASE_REQUEST_BYTES: usize = 4 << 20;
 
+const KIB: usize = 1 << 10;
+const MIB: usize = 1 << 20;
+
+/// How long a replica waits for a peer to upload a segment to a bucket.
+const BUCKET_TAKEOVER_NS: u64 = 20 * SECOND_NS;
+
+/// With a database, that wait is this long, plus the segment's size at the following rate.
+const DATABASE_TAKEOVER_NS: u64 = 3 * SECOND_NS;
+const DATABASE_UPLOAD_BYTES_PER_SECOND: u64 = 4 << 20;
+
 /// Where a journal keeps its entries and its objects. All replicas of a journal must agree.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum JournalProfile {
@@ -28,27 +38,27 @@ impl JournalProfile {
     /// Returns the maximum size of a commit group, in bytes, unless its first request alone is
     /// larger. With a database, appends and other requests may each have this size.
     pub(super) fn max_group_bytes(self) -> usize {
-        if self.has_database() { 512 << 10 } else { 128 << 10 }
+        if self.has_database() { 512 * KIB } else { 128 * KIB }
     }
 
     /// Returns the maximum size of an entry, in bytes, unless its first commit group alone is
     /// larger.
     pub(super) fn max_entry_bytes(self) -> usize {
-        if self.has_database() { 2 << 20 } else { 256 << 10 }
+        if self.has_database() { 2 * MIB } else { 256 * KIB }
     }
 
     /// Returns the size up to which buffered requests keep their payloads in the journal, in bytes.
     /// This saves a round trip and an object.
     pub(super) fn max_inline_bytes(self) -> usize {
         match self {
-            Self::Bucket => 64 << 10,
+            Self::Bucket => 64 * KIB,
             Self::DatabaseAndBucket => 0,
             Self::Database => MAX_DATABASE_REQUEST_BYTES,
         }
     }
 
-    /// Returns the minimum size of a payload that is moved to a data object, in bytes. For smaller
-    /// ones a reference saves little, but none of them must reach a database.
+    /// Returns the minimum size of a payload that is moved to a data object, in bytes. For a
+    /// smaller payload a reference saves little, but no buffered payload may reach a database.
     pub(super) fn min_external_payload_bytes(self) -> usize {
         if self.has_database() { 1 } else { 256 }
     }
@@ -62,11 +72,15 @@ impl JournalProfile {
     /// Returns approximately how long a replica waits for another to upload and list a segment of
     /// this size.
     pub(super) fn segment_takeover_ns(self, size_bytes: u64) -> u64 {
-        SECOND_NS * if self.has_database() { 3 + (size_bytes >> 22) } else { 20 }
+        if self.has_database() {
+            DATABASE_TAKEOVER_NS + size_bytes / DATABASE_UPLOAD_BYTES_PER_SECOND * SECOND_NS
+        } else {
+            BUCKET_TAKEOVER_NS
+        }
     }
 
     /// Returns the number of segments up to which none are merged. In a database, a merge would
-    /// write the payloads to the WAL again, and keep expired ones for longer.
+    /// write the payloads to the database's WAL again, and keep expired payloads for longer.
     pub(super) fn unmerged_segments(self) -> usize {
         if self == Self::Database { 256 } else { 0 }
     }

@@ -2,8 +2,8 @@
 //! in total, their payloads are first uploaded as one data object for all logs. Several uploads may
 //! be in flight, but requests are released in arrival order.
 //!
-//! If the journal is in a database, only diskless and very large appends are buffered. The others
-//! overtake them, unless both append to the same log.
+//! If the journal is in a database, only diskless and very large appends are buffered. Other
+//! requests overtake those, unless both append to the same log.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -38,7 +38,7 @@ const MAX_UPLOADS: usize = 16;
 const MAX_BUFFERED_BYTES: usize = 64 << 20;
 
 /// The maximum size of a request in the journal, in bytes. Its commit group must fit into a message
-/// to another replica: one that is only written directly can lose every race for a position.
+/// to another replica, because a group that cannot be forwarded can lose every race for a position.
 const MAX_JOURNALED_BYTES: usize = 24 << 20;
 
 #[derive(Debug)]
@@ -119,6 +119,7 @@ impl RequestBuffer {
             let size_bytes = body.len() - self.external_bytes(write_batch);
             Rejection::check_size("write batch", size_bytes, MAX_JOURNALED_BYTES)?;
         }
+
         let is_empty = self.buffered_bytes == 0;
         let has_appends = write_batch.appended_logs().next().is_some();
         if self.profile.has_database() && !has_appends && !write_batch.is_diskless {
@@ -137,6 +138,7 @@ impl RequestBuffer {
         if may_overtake && (is_empty || !write_batch.appended_logs().any(is_buffered)) {
             return local.push(token, body, write_batch.len());
         }
+
         // Behind a stalled upload, this request would in turn hold up all of its other logs.
         let is_stalled = |oldest: &BufferedRequests| now_ns >= oldest.first_arrival_ns + STALL_NS;
         if self.buffered_bytes >= MAX_BUFFERED_BYTES
@@ -147,6 +149,7 @@ impl RequestBuffer {
                 "too many requests are waiting to be written to storage".into(),
             ));
         }
+
         let requests = if may_overtake {
             assert!(self.follower.is_none(), "a flush follows every request");
             self.follower.insert(BufferedRequests { may_overtake, ..Default::default() })
@@ -193,8 +196,8 @@ impl RequestBuffer {
             if self.open.body.len() > self.profile.max_inline_bytes() {
                 return linger_end_ns;
             }
-            // Align with the other replicas so that all small requests share one entry, but bound
-            // the extra wait.
+            // Align with the other replicas so that all small requests are in one entry, but wait
+            // at most half the linger time longer.
             let latest_ns = self.open.first_arrival_ns + self.linger_ns * 3 / 2;
             linger_end_ns.max(self.synchronized_flush_at_ns().min(latest_ns))
         })
@@ -244,7 +247,8 @@ impl RequestBuffer {
     ) {
         let is_full = self.open.body.len() >= TARGET_OBJECT_BYTES;
         let follower = self.follower.take();
-        let is_awaited = follower.as_ref().is_some_and(|it| !it.logs.is_disjoint(&self.open.logs));
+        let is_awaited =
+            follower.as_ref().is_some_and(|follower| !follower.logs.is_disjoint(&self.open.logs));
         if is_full || is_awaited || self.next_timeout_ns().is_some_and(|at_ns| at_ns <= now_ns) {
             self.flushed_at_ns = Some(now_ns);
             let mut requests = std::mem::take(&mut self.open);
@@ -254,8 +258,9 @@ impl RequestBuffer {
             self.flushed_bytes += requests.body.len();
             self.flushed.push_back(requests);
         }
-        self.flushed_bytes += follower.as_ref().map_or(0, |it| it.body.len());
+        self.flushed_bytes += follower.as_ref().map_or(0, |follower| follower.body.len());
         self.flushed.extend(follower);
+
         // References to uploaded payloads must not starve behind the requests that overtake them.
         while (local.has_capacity() || self.profile.has_database())
             && let Some(requests) = self.take_releasable()
@@ -264,10 +269,14 @@ impl RequestBuffer {
             self.flushed_bytes -= requests.body.len();
             local.push_all(requests.tokens, requests.body);
         }
+
         let original_bytes =
             || self.flushed.iter().map(|requests| requests.original_bytes).sum::<usize>();
         debug_assert_eq!(self.buffered_bytes, self.open.body.len() + original_bytes());
-        debug_assert_eq!(self.flushed_bytes, self.flushed.iter().map(|it| it.body.len()).sum());
+        debug_assert_eq!(
+            self.flushed_bytes,
+            self.flushed.iter().map(|requests| requests.body.len()).sum()
+        );
     }
 
     /// Removes the first flushed requests that wait for neither an upload nor earlier requests.
@@ -318,6 +327,7 @@ impl RequestBuffer {
             pointers[*index] = Some(pointer);
             object.extend_from_slice(append.payload);
         }
+
         let mut pointers = pointers.into_iter();
         for DecodedWriteBatch { conditions, commands } in &write_batches {
             put_conditions(conditions, commands.len(), &mut requests.body);
@@ -330,6 +340,7 @@ impl RequestBuffer {
                 }
             }
         }
+
         self.object_count = number;
         requests.pending_object = Some(number);
         let location = ObjectLocation::Data { instance: self.instance, number };

@@ -45,6 +45,9 @@ const READAHEAD_STEP_BYTES: u64 = 1 << 20;
 /// One in this many jobs tries to merge the segments that earlier jobs could not read.
 const RETRY_UNREADABLE_ONE_IN: u64 = 32;
 
+/// Generations are chosen below this bound, because a repair needs room for higher generations.
+pub(super) const GENERATION_LIMIT: u32 = 1 << 31;
+
 /// A rewrite job that can run on any thread.
 #[derive(Debug)]
 pub struct SegmentRewriteJob {
@@ -86,6 +89,7 @@ pub(super) struct PendingRewrite {
     rewritten: RewrittenSegments,
     /// The list version that the last attempt was conditional on.
     version: RegisterVersion,
+    /// The commit group number of the last attempt, or 0 before the first.
     number: u64,
 }
 
@@ -133,10 +137,11 @@ impl SegmentRewriteJob {
         {
             return Ok(Some(rewritten));
         }
-        // Check whether a segment is mostly dead. Payloads tend to expire in order, so the one
+        // Check whether a segment is mostly dead. Payloads tend to expire in order, so the segment
         // after the last rewritten segment is the best guess.
         let older = &self.segments[..self.segments.len() - 1];
-        let next = older.iter().position(|it| Some(it.header.first_position) == self.resume_at);
+        let next =
+            older.iter().position(|sorted| Some(sorted.header.first_position) == self.resume_at);
         for index in next.into_iter().chain([self.random_index(older.len())]) {
             if let Some(segment) = self.step_over(self.estimate_live_bytes(index))?
                 && (segment.live < segment.total / 2.0 || segment.has_corrupt_rows)
@@ -196,7 +201,8 @@ impl SegmentRewriteJob {
         let candidates: Vec<_> = segments.iter().map(to_candidate).collect();
         let is_long = self.list_size.bytes > self.list_size.limit_bytes / LONG_LIST_DIVISOR;
         let merge = select_merge(&candidates, is_long).filter(|_| self.may_merge);
-        // Packing adds data objects to the list.
+
+        // Packing adds data objects to the list, so a full or long list is merged first.
         if self.list_size.is_full() || merge.is_some() && segments.len() > MERGE_PRIORITY_THRESHOLD
         {
             return merge;
@@ -294,6 +300,7 @@ impl SegmentRewriteJob {
                 Some(ListedSegment { sorted, data_objects, is_packed: true }),
             ));
         }
+
         let location = builder.location();
         self.object_store.create(location, &mut || builder.next_part(PART_BYTES))?;
         let (sorted, referenced_objects) = builder.finish()?;
@@ -306,8 +313,8 @@ impl SegmentRewriteJob {
         Ok(self.build_result(range, Some(ListedSegment { sorted, data_objects, is_packed })))
     }
 
-    /// Prefetches what follows byte `pos` of a segment, beyond what has been `prefetched`. Otherwise
-    /// the storage's latency would limit merging to a fraction of the rate of writes.
+    /// Prefetches what follows byte `pos` of a segment, beyond what has been `prefetched`.
+    /// Otherwise the storage's latency would limit merging to a fraction of the rate of writes.
     fn read_ahead(&self, index: usize, pos: u64, prefetched: &mut u64) {
         let sorted = &self.segments[index];
         let end = (pos - pos % READAHEAD_STEP_BYTES + READAHEAD_BYTES).min(copied_bytes(sorted));
@@ -318,10 +325,11 @@ impl SegmentRewriteJob {
     }
 
     /// Returns a generation that differs from those of listed segments and of other replicas'
-    /// concurrent rewrites. Generation 0 marks a snapshot, and a repair needs room above it.
+    /// concurrent rewrites. It is never 0, which marks a snapshot.
     fn unused_generation(&self) -> u32 {
         let segments = &self.list.segments;
-        let mut generation = (self.instance >> 32) as u32 % (1 << 31);
+        // The instance is random. Its low bits already choose the segment.
+        let mut generation = (self.instance >> 32) as u32 % GENERATION_LIMIT;
         while generation == 0
             || segments.iter().any(|listed| listed.sorted.trailer.generation == generation)
         {
@@ -427,6 +435,7 @@ impl Replica {
         let segments = self.applied.segment_tracker().filter(|_| self.pending_rewrite.is_none())?;
         let instance = self.latency.rng.next();
         // Now and then, try the unreadable segments again: their corrupt payloads may have expired.
+        // The shift keeps this choice independent of the job's choice of a segment.
         if (instance >> 16).is_multiple_of(RETRY_UNREADABLE_ONE_IN) {
             lock(&segments.unreadable).clear();
         }

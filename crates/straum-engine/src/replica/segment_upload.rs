@@ -15,8 +15,8 @@ use crate::sorted::file::SortedSegment;
 /// Approximately how long a replica waits to take over an upload after a peer has failed.
 const FAILOVER_TAKEOVER_NS: u64 = 200 * MILLISECOND_NS;
 
-/// Once this many segments are queued behind an upload, appends wait for it if there is a database.
-/// Otherwise replicas stop waiting for a peer to upload it.
+/// The number of segments queued behind an upload that makes it urgent. With a database, appends
+/// then wait for the upload. With a bucket, replicas stop waiting for a peer to do the upload.
 const BACKPRESSURE_SEGMENTS: u64 = 2;
 
 /// The progress of uploading and listing the frozen segment.
@@ -24,7 +24,7 @@ const BACKPRESSURE_SEGMENTS: u64 = 2;
 pub(super) struct SegmentUpload {
     first_position: Position,
     stage: SegmentUploadStage,
-    /// The time at which appends stop waiting for it, once they have begun to.
+    /// The time at which appends stop waiting for the upload, once they have begun to wait.
     backpressure_end_ns: Option<u64>,
 }
 
@@ -62,6 +62,7 @@ impl Replica {
             let first_position = frozen.unwrap_or(0);
             self.segment_upload = SegmentUpload { first_position, ..SegmentUpload::default() };
         }
+
         self.local_requests.has_backpressure =
             frozen.is_some() && self.profile.has_database() && self.needs_backpressure(now_ns);
         if frozen.is_none() {
@@ -71,6 +72,7 @@ impl Replica {
             // The whole backlog becomes the next segment, which is in memory twice.
             self.expedite_segment_takeover(now_ns);
         }
+
         match self.segment_upload.stage {
             SegmentUploadStage::NotStarted if self.created_last_entry => {
                 self.upload_segment(now_ns, 0);
@@ -90,8 +92,8 @@ impl Replica {
 
     /// Returns whether appends have to wait for the upload. A database can accept entries faster
     /// than segments. Each segment would then be larger than the last, and all of it is in memory.
-    /// They stop waiting when a peer would take over, because the storage is then probably down,
-    /// and wait again once new ones are rejected.
+    /// Appends stop waiting when a peer would take over, because the storage is then probably down.
+    /// Queued appends wait again once the backlog is so large that new appends are rejected.
     fn needs_backpressure(&mut self, now_ns: u64) -> bool {
         let end_ns = now_ns + self.upload_timeout_ns();
         self.backlog_segments().all >= MAX_BACKLOG_SEGMENTS
@@ -187,7 +189,7 @@ impl Replica {
     /// Proposes to replace the segment list, conditional on its current version. The commit group
     /// uses a separate instance so that it does not queue behind client commands. Returns `false`
     /// if the list exceeds its register. Appends stop long before, so that takes hundreds of
-    /// segments without a merge. Sorting then waits for one.
+    /// segments without a merge. Sorting then waits for a merge.
     pub(super) fn propose_segment_list_with_id(
         &mut self,
         list: &SegmentList,
@@ -335,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn upload_shares_the_memory_of_the_frozen_segment() {
+    fn upload_does_not_copy_the_frozen_segment() {
         let mut journal = SlowUploads::with_appends(1);
         journal.run(0);
         let segments = journal.replica.applied.segment_tracker_mut().unwrap();

@@ -29,7 +29,7 @@ use crate::state::instances::ReplicaInstance;
 pub(crate) const SEGMENT_LIST_REGISTER: &str = "segments";
 
 /// The highest limit for the segment list, in bytes (896 KiB). The rest of its register is for the
-/// segments that other commands than appends go on creating.
+/// segments that commands other than appends go on creating.
 pub const MAX_SEGMENT_LIST_BYTES: usize = MAX_VALUE_BYTES / 8 * 7;
 
 /// How much of its limit the segment list takes.
@@ -55,6 +55,9 @@ pub(crate) struct FreezeThresholds {
     pub(crate) entries: u64,
     pub(crate) bytes: u64,
 }
+
+/// How many segments the retained entries of a journal make, if each has few bytes.
+pub(super) const FREEZES_PER_RETAINED_ENTRIES: u64 = 64;
 
 /// The size of a snapshot that is worth writing however few bytes its entries have.
 const SMALL_SNAPSHOT_BYTES: u64 = 256 << 10;
@@ -170,7 +173,10 @@ impl SegmentList {
             let next = ListedSegment::decode(&mut reader)?;
             let is_contiguous = list.segments.is_empty()
                 || list.end_position() == next.sorted.header.first_position;
-            list.segments.push(Some(next).filter(|_| is_contiguous)?);
+            if !is_contiguous {
+                return None;
+            }
+            list.segments.push(next);
         }
         Some(list)
     }
@@ -265,12 +271,14 @@ impl SegmentTracker {
         }
         self.open_bytes.without_payloads += bytes.without_payloads;
         self.open_bytes.all += bytes.all + mem::take(&mut state.marker_bytes);
+
         let list_changed =
             state.registers.get(SEGMENT_LIST_REGISTER).map_or(0, |list| list.version)
                 != self.version;
         if list_changed {
             self.reload_list(state).ok_or(())?;
         }
+
         if self.frozen.is_none() && self.is_full(state, end) {
             let header = SortedHeader {
                 journal_id: *identity,
@@ -290,9 +298,9 @@ impl SegmentTracker {
         Ok(list_changed.then(|| self.cold_storage()))
     }
 
-    /// Returns whether the entries since the last freeze are worth a segment. Each segment holds the
-    /// whole state, so a large state waits for more entries. Otherwise a trickle of writes would
-    /// cost as much as the state is large.
+    /// Returns whether the entries since the last freeze are worth a segment. Each segment holds
+    /// the whole state, so a large state waits for more entries. Otherwise a trickle of writes
+    /// would cost as much as the state is large.
     fn is_full(&self, state: &State, end: JournalEnd) -> bool {
         let FreezeThresholds { entries, bytes } = self.limits;
         let open_entries = end.position - self.first_position;
@@ -323,7 +331,7 @@ impl SegmentTracker {
         sorted: SortedSegment,
         bytes: Option<Bytes>,
     ) {
-        while !state.release_snapshots(usize::MAX) {}
+        state.release_all_snapshots();
         let data_objects =
             state.instances.frozen.iter().filter(|instance| instance.first_object > 0);
         let data_objects = data_objects.map(|instance| {

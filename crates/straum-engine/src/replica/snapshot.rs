@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::ObjectStorageSettings;
 use super::applied::AppliedState;
-use super::segments::{FreezeThresholds, SegmentTracker};
+use super::segments::{FREEZES_PER_RETAINED_ENTRIES, FreezeThresholds, SegmentTracker};
 use crate::engine::Engine;
 use crate::files::Directory;
 use crate::files::names::sorted_segment_name;
@@ -53,6 +53,7 @@ impl Snapshot {
                 break (sorted, name);
             }
         };
+
         let mut state = State::default();
         sorted.open_without_wal(&dir)?.restore(&mut state)?;
         let mut segments = SegmentTracker::new(
@@ -69,6 +70,9 @@ impl Snapshot {
 
 impl From<&ObjectStorageSettings> for FreezeThresholds {
     fn from(settings: &ObjectStorageSettings) -> Self {
-        Self { entries: settings.retained_entries / 64, bytes: settings.segment_bytes }
+        Self {
+            entries: settings.retained_entries / FREEZES_PER_RETAINED_ENTRIES,
+            bytes: settings.segment_bytes,
+        }
     }
 }

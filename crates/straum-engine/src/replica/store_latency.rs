@@ -9,6 +9,15 @@ const MAX_TIMEOUT_NS: u64 = SECOND_NS;
 
 const INITIAL_ESTIMATE_NS: u64 = 20 * MILLISECOND_NS;
 
+/// The timeout doubles after every second attempt, at most this many times.
+const MAX_DOUBLINGS: u32 = 8;
+
+// The weights with which TCP estimates round trips (RFC 6298): a sample moves the mean by an eighth
+// of its error and the deviation by a quarter, and nearly all samples are within four deviations.
+const MEAN_WEIGHT: u64 = 8;
+const DEVIATION_WEIGHT: u64 = 4;
+const TAIL_DEVIATIONS: u64 = 4;
+
 /// Returns the additional time that a request gets for its size: a second per MiB. Repeating a slow
 /// transfer would only slow it further.
 pub(super) fn transfer_ns(bytes: usize) -> u64 {
@@ -82,8 +91,9 @@ impl RoundTripEstimator {
         let sample_ns = sample_ns.min(MAX_TIMEOUT_NS);
         if self.has_samples {
             let error_ns = self.mean_ns.abs_diff(sample_ns);
-            self.deviation_ns = (3 * self.deviation_ns + error_ns) / 4;
-            self.mean_ns = (7 * self.mean_ns + sample_ns) / 8;
+            self.deviation_ns =
+                ((DEVIATION_WEIGHT - 1) * self.deviation_ns + error_ns) / DEVIATION_WEIGHT;
+            self.mean_ns = ((MEAN_WEIGHT - 1) * self.mean_ns + sample_ns) / MEAN_WEIGHT;
         } else {
             *self = Self { mean_ns: sample_ns, deviation_ns: sample_ns / 2, has_samples: true };
         }
@@ -96,7 +106,7 @@ impl RoundTripEstimator {
 
     /// Returns the time within which nearly all responses arrive.
     pub(super) fn tail_ns(&self) -> u64 {
-        self.mean_ns + 4 * self.deviation_ns
+        self.mean_ns + TAIL_DEVIATIONS * self.deviation_ns
     }
 
     /// Returns the timeout for attempt number `attempts`, starting at 1. It is at least two round
@@ -104,7 +114,7 @@ impl RoundTripEstimator {
     /// retrying in lockstep.
     pub(super) fn timeout_ns(&self, attempts: u32, rng: &mut SplitMix64) -> u64 {
         let first_ns = (2 * self.mean_ns).max(self.tail_ns()).max(MIN_TIMEOUT_NS);
-        let doublings = (attempts.saturating_sub(1) / 2).min(8);
+        let doublings = (attempts.saturating_sub(1) / 2).min(MAX_DOUBLINGS);
         let timeout_ns = (first_ns << doublings).min(MAX_TIMEOUT_NS);
         timeout_ns + rng.below(timeout_ns / 2)
     }

@@ -16,7 +16,7 @@ use super::state_items::restore_items;
 use crate::chunk::threshold::{PayloadMatch, SearchThreshold};
 use crate::chunk::{Chunk, MAX_CHUNK_BYTES};
 use crate::errors::ReadError;
-use crate::files::header::HeaderError;
+use crate::files::header::{CRC_BYTES, HeaderError};
 use crate::files::names::{sorted_segment_name, wal_segment_name};
 use crate::files::open_error::OpenError;
 use crate::files::{Directory, File, FileSystem, ReadFile};
@@ -31,8 +31,13 @@ const VERIFY_READ_BYTES: u64 = 1024 * 1024;
 
 /// How much of the end of a file is searched for its index: enough for five million logs.
 const SALVAGE_SEARCH_BYTES: u64 = 1024 * 1024;
+
+/// An upper bound on the size of a row: twice the longest log name.
+const MAX_ROW_BYTES: u32 = 128 * 1024;
+
 /// An upper bound on the size of a row block.
-const MAX_ROW_BLOCK_BYTES: u32 = SLOTS_PER_BLOCK * (1 << 17);
+const MAX_ROW_BLOCK_BYTES: u32 = SLOTS_PER_BLOCK * MAX_ROW_BYTES;
+
 /// The maximum number of chunks per read.
 const MAX_CHUNKS_PER_READ: u32 = 128;
 
@@ -50,7 +55,9 @@ impl SortedSegment {
     /// Returns whether the segment holds a snapshot of the state. Rewriting drops it.
     pub(crate) fn has_snapshot(&self) -> bool {
         let trailer = &self.trailer;
-        trailer.state_pos < trailer.index_pos || trailer.generation == 0 && !trailer.is_incomplete
+        let has_state_items = trailer.state_pos < trailer.index_pos;
+        // A segment that was never rewritten has a snapshot even if the state has no items.
+        has_state_items || trailer.generation == 0 && !trailer.is_incomplete
     }
 
     pub(crate) fn name(&self) -> String {
@@ -137,6 +144,7 @@ impl SortedSegment {
         let header = SortedHeader::decode(&bytes).ok()?;
         let tail_pos = file_bytes.saturating_sub(SALVAGE_SEARCH_BYTES);
         file.append_at(tail_pos, usize::try_from(file_bytes - tail_pos).ok()?, &mut tail).ok()?;
+
         // Returns the end of a row block, if the index entry at `at` in the tail points to it.
         let block_end = |at: usize, number: u32| {
             let (pos, size_bytes) = read_index_entry(tail.get(at..)?.first_chunk()?)?;
@@ -152,6 +160,7 @@ impl SortedSegment {
         let entries = (index..).step_by(INDEX_ENTRY_BYTES).zip(0..);
         let blocks = entries.map_while(|(at, number)| Some((number + 1, block_end(at, number)?)));
         let (block_count, state_pos) = blocks.last()?;
+
         let index_pos = tail_pos + index as u64;
         let index_bytes = u64::from(block_count) * INDEX_ENTRY_BYTES as u64;
         let trailer = SortedTrailer {
@@ -176,7 +185,8 @@ impl SortedSegment {
         if file.read_at(pos, &mut bytes[..end.len()]).is_ok() && bytes.starts_with(&end) {
             return true;
         }
-        // That field may be the corrupt one.
+        // The stored end position may be what is corrupt. Then the rest of the trailer passes its
+        // checksum with the expected end position.
         let is_whole = file.read_at(pos, &mut bytes).is_ok();
         bytes[..end.len()].copy_from_slice(&end);
         is_whole && SortedTrailer::decode(&bytes, &self.header).is_some()
@@ -192,6 +202,7 @@ impl SortedSegment {
         if file_bytes < (HEADER_BYTES + TRAILER_BYTES) as u64 {
             return Err(corruption_error(file_bytes));
         }
+
         let mut bytes = [0; HEADER_BYTES];
         file.read_at(0, &mut bytes).map_err(OpenError::io_error_mapper(name))?;
         let header = match SortedHeader::decode(&bytes) {
@@ -201,6 +212,7 @@ impl SortedSegment {
             }
             Err(HeaderError::Corrupt) => return Err(corruption_error(0)),
         };
+
         let trailer_pos = file_bytes - TRAILER_BYTES as u64;
         let mut bytes = [0; TRAILER_BYTES];
         file.read_at(trailer_pos, &mut bytes).map_err(OpenError::io_error_mapper(name))?;
@@ -298,12 +310,14 @@ impl<T: ReadFile> SegmentReader<T> {
         self.read_at(entry_pos, &mut entry)?;
         let (pos, size_bytes) =
             read_index_entry(&entry).ok_or_else(|| self.corruption_error(entry_pos))?;
-        if size_bytes < 4 || pos.saturating_add(size_bytes.into()) > trailer.state_pos {
+        let end = pos.saturating_add(size_bytes.into());
+        if (size_bytes as usize) < CRC_BYTES || end > trailer.state_pos {
             return Err(self.corruption_error(entry_pos));
         }
-        let mut bytes = self.read(pos..pos + u64::from(size_bytes))?;
-        let rows = bytes.split_off(4);
-        if bytes != block_crc(header, number, &rows).to_le_bytes() {
+
+        let mut stored_crc = self.read(pos..end)?;
+        let rows = stored_crc.split_off(CRC_BYTES);
+        if stored_crc != block_crc(header, number, &rows).to_le_bytes() {
             return Err(self.corruption_error(pos));
         }
         Ok(Some(RowBlock { number, pos, bytes: rows }))
@@ -318,6 +332,7 @@ impl<T: ReadFile> SegmentReader<T> {
         let rows: Vec<LogRow<'_>> = LogRowIter::new(block.number, &block.bytes, self.sorted.header)
             .collect::<Option<_>>()
             .ok_or_else(corruption_error)?;
+        // The payloads of the block's logs directly precede it, in the order of the rows.
         let total_bytes: u64 = rows.iter().map(|row| row.payload_section_bytes).sum();
         let mut pos = block.pos.checked_sub(total_bytes).ok_or_else(corruption_error)?;
         let locate_log = |row: LogRow<'_>| {
@@ -337,6 +352,7 @@ impl<T: ReadFile> SegmentReader<T> {
     pub(crate) fn find_log(&self, slot: u32, id: u64) -> Result<Option<LogInSegment>, ReadError> {
         let Some(block) = self.read_row_block(slot / SLOTS_PER_BLOCK)? else { return Ok(None) };
         let mut found = None;
+        // The size of the payloads between those of the log and the row block.
         let mut trailing_bytes = 0;
         for row in LogRowIter::new(block.number, &block.bytes, self.sorted.header) {
             let row = row.ok_or_else(|| self.corruption_error(block.pos))?;
@@ -457,6 +473,7 @@ impl<T: ReadFile> SegmentReader<T> {
         }
         let range = self.chunk_ranges(log, start, 0)?.pop();
         let Some(range) = range.filter(|range| !range.is_empty()) else { return Ok(0) };
+
         if log.retained_wal_bytes == 0 && range.end - range.start > 2 * MAX_CHUNK_BYTES as u64 {
             return Ok(log.byte_range.end - range.start); // The chunk has only one payload.
         }
@@ -469,6 +486,7 @@ impl<T: ReadFile> SegmentReader<T> {
             Some(StoredChunk::InWal(payload)) => (0, payload.start_bytes),
             None => return Err(self.corruption_error(range.start)),
         };
+
         let inline_bytes = log.byte_range.end.saturating_sub(range.start + dead_frame_bytes);
         // This is too low by the framing of the inline payloads.
         let wal_bytes = log.summary.end_bytes.saturating_sub(start_bytes + inline_bytes);
@@ -539,6 +557,7 @@ impl<T: ReadFile> SegmentReader<T> {
                 first => from = from.max(row(first)?.first_offset),
             }
         }
+
         while let Some(chunk) = self.chunk_at(log, from)? {
             if let Some(found) = chunk.search(from, threshold) {
                 return Ok(Some(found));
@@ -641,14 +660,17 @@ impl<T: ReadFile> SegmentReader<T> {
         for number in 0..trailer.block_count() {
             let Some(block) = self.read_row_block(number)? else { break };
             for row in LogRowIter::new(number, &block.bytes, *header) {
-                let row = row.filter(|row| {
+                let is_restored = row.is_some_and(|row| {
                     let is_in_range =
                         row.summary.id < trailer.next_log_id && row.slot < trailer.slot_count;
                     is_in_range && state.logs.restore(row.slot, row.name, row.summary)
                 });
-                row.ok_or_else(|| self.corruption_error(block.pos))?;
+                if !is_restored {
+                    return Err(self.corruption_error(block.pos));
+                }
             }
         }
+
         state.logs.finish_restore(trailer.next_log_id);
         state.last_version = trailer.last_version;
         state.set_time(trailer.newest_time_ms);

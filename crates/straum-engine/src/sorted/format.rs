@@ -24,10 +24,12 @@
 //! Fixed-width integers are little-endian. Timestamps in signed varints are deltas from the base
 //! time.
 
-use crate::bytes::{ByteReader, put_bytes, put_timestamp_delta, put_varint};
+use crate::bytes::{ByteReader, put_bytes, put_timestamp_delta, put_varint, write_fields};
 use crate::chunk::{Chunk, ChunkCounts, WalLocation};
 use crate::command::MAX_PAYLOAD_BYTES;
-use crate::files::header::{FORMAT_VERSION, HeaderError, SEGMENT_HEADER_BYTES, validate_header};
+use crate::files::header::{
+    CRC_BYTES, HeaderError, SEGMENT_HEADER_BYTES, encode_header, validate_header,
+};
 use crate::identity::{JOURNAL_ID_BYTES, JournalId};
 use crate::offset::{MAX_OFFSET, Offset, Position};
 use crate::state::log::LogSummary;
@@ -37,8 +39,10 @@ const MAGIC: [u8; 8] = *b"STRAUMS\n";
 pub(crate) const HEADER_BYTES: usize = SEGMENT_HEADER_BYTES;
 
 pub(crate) const TRAILER_BYTES: usize = 96;
+const TRAILER_CRC_POS: usize = TRAILER_BYTES - CRC_BYTES;
 
 pub(crate) const CHUNK_ROW_BYTES: usize = 32;
+const CHUNK_ROW_CRC_POS: usize = CHUNK_ROW_BYTES - CRC_BYTES;
 
 pub(crate) const INDEX_ENTRY_BYTES: usize = 12;
 
@@ -64,18 +68,15 @@ pub(crate) struct SortedHeader {
 
 impl SortedHeader {
     pub(crate) fn encode(&self) -> [u8; HEADER_BYTES] {
-        let mut bytes = [0; HEADER_BYTES];
-        bytes[..8].copy_from_slice(&MAGIC);
-        bytes[8..12].copy_from_slice(&u32::from(FORMAT_VERSION).to_le_bytes());
-        bytes[12..16].copy_from_slice(&self.retained_wal_bytes.to_le_bytes());
-        bytes[16..32].copy_from_slice(self.journal_id.bytes());
-        bytes[32..40].copy_from_slice(&self.first_position.to_le_bytes());
-        bytes[40..48].copy_from_slice(&self.base_time_ms.to_le_bytes());
-        bytes[48..56].copy_from_slice(&self.base.map_or(0, |base| base + 1).to_le_bytes());
-        bytes[56..60].copy_from_slice(&self.previous_checksum.to_le_bytes());
-        let crc = crc32fast::hash(&bytes[..60]);
-        bytes[60..].copy_from_slice(&crc.to_le_bytes());
-        bytes
+        let fields: [&[u8]; _] = [
+            &self.retained_wal_bytes.to_le_bytes(),
+            self.journal_id.bytes(),
+            &self.first_position.to_le_bytes(),
+            &self.base_time_ms.to_le_bytes(),
+            &self.base.map_or(0, |base| base + 1).to_le_bytes(),
+            &self.previous_checksum.to_le_bytes(),
+        ];
+        encode_header(MAGIC, &fields)
     }
 
     /// # Errors
@@ -137,34 +138,32 @@ pub(crate) struct SortedTrailer {
 
 impl SortedTrailer {
     pub(crate) fn encode(&self, header: &SortedHeader) -> [u8; TRAILER_BYTES] {
-        let mut bytes = [0; TRAILER_BYTES];
-        let numbers = [
-            self.end_position,
-            self.size_bytes,
-            self.newest_time_ms,
-            self.state_pos,
-            self.index_pos,
-            self.next_log_id,
-            self.last_version,
-            self.payload_section_bytes,
+        let fields: [&[u8]; _] = [
+            &self.end_position.to_le_bytes(),
+            &self.size_bytes.to_le_bytes(),
+            &self.newest_time_ms.to_le_bytes(),
+            &self.state_pos.to_le_bytes(),
+            &self.index_pos.to_le_bytes(),
+            &self.next_log_id.to_le_bytes(),
+            &self.last_version.to_le_bytes(),
+            &self.payload_section_bytes.to_le_bytes(),
+            &self.slot_count.to_le_bytes(),
+            &self.body_crc.to_le_bytes(),
+            &self.generation.to_le_bytes(),
+            &self.last_checksum.to_le_bytes(),
+            &u32::from(self.is_incomplete).to_le_bytes(),
+            &self.max_payload_bytes.to_le_bytes(),
         ];
-        for (field, number) in bytes.chunks_exact_mut(8).zip(numbers) {
-            field.copy_from_slice(&number.to_le_bytes());
-        }
-        bytes[64..68].copy_from_slice(&self.slot_count.to_le_bytes());
-        bytes[68..72].copy_from_slice(&self.body_crc.to_le_bytes());
-        bytes[72..76].copy_from_slice(&self.generation.to_le_bytes());
-        bytes[76..80].copy_from_slice(&self.last_checksum.to_le_bytes());
-        bytes[80..84].copy_from_slice(&u32::from(self.is_incomplete).to_le_bytes());
-        bytes[84..88].copy_from_slice(&self.max_payload_bytes.to_le_bytes());
-        let crc = header.journal_id.checksum(&[header.first_position], &bytes[..92]);
-        bytes[92..].copy_from_slice(&crc.to_le_bytes());
+        let mut bytes = [0; TRAILER_BYTES];
+        write_fields(&fields, &mut bytes[..TRAILER_CRC_POS]);
+        let crc = header.journal_id.checksum(&[header.first_position], &bytes[..TRAILER_CRC_POS]);
+        bytes[TRAILER_CRC_POS..].copy_from_slice(&crc.to_le_bytes());
         bytes
     }
 
     /// Decodes a trailer. Returns `None` if it is corrupt or belongs to another file.
     pub(crate) fn decode(bytes: &[u8; TRAILER_BYTES], header: &SortedHeader) -> Option<Self> {
-        let crc = header.journal_id.checksum(&[header.first_position], &bytes[..92]);
+        let crc = header.journal_id.checksum(&[header.first_position], &bytes[..TRAILER_CRC_POS]);
         let mut reader = ByteReader(bytes);
         let trailer = Self {
             end_position: reader.u64()?,
@@ -182,6 +181,7 @@ impl SortedTrailer {
             is_incomplete: reader.u32()? != 0,
             max_payload_bytes: reader.u32()?,
         };
+
         let index_bytes = u64::from(trailer.block_count()) * INDEX_ENTRY_BYTES as u64;
         let numbers = [
             trailer.end_position,
@@ -197,7 +197,7 @@ impl SortedTrailer {
             && trailer.state_pos <= trailer.index_pos
             && trailer.index_pos.checked_add(index_bytes + TRAILER_BYTES as u64)
                 == Some(trailer.size_bytes);
-        (bytes[92..] == crc.to_le_bytes() && is_valid).then_some(trailer)
+        (bytes[TRAILER_CRC_POS..] == crc.to_le_bytes() && is_valid).then_some(trailer)
     }
 
     pub(crate) fn block_count(&self) -> u32 {
@@ -233,6 +233,7 @@ pub(crate) fn put_row(
     };
     let LogSummary { id, start_offset, start_bytes, next_offset, end_bytes, max_time_ms } =
         row.summary;
+
     put_varint((row.slot - next_slot).into(), out);
     put_timestamp_delta(previous_id, id, out);
     put_bytes(row.name.as_bytes(), out);
@@ -283,6 +284,7 @@ impl<'a> LogRowIter<'a> {
         let chunk_count = reader.varint32()?;
         let retained_wal_bytes =
             if self.header.retained_wal_bytes > 0 { reader.varint()? } else { 0 };
+
         let check_limit = |number: u64| (number <= MAX_OFFSET).then_some(number);
         let summary = LogSummary {
             id,
@@ -305,6 +307,7 @@ impl<'a> LogRowIter<'a> {
         if offset_count > summary.next_offset {
             return None;
         }
+
         self.next_slot = slot + 1;
         self.id = id;
         let slot = u32::try_from(slot).ok()?;
@@ -358,7 +361,8 @@ pub(crate) struct ChunkRow {
     /// The maximum timestamp in this chunk and the log's earlier chunks in the file, in Unix
     /// milliseconds.
     pub(crate) max_time_ms: u64,
-    /// The maximum timestamp in this chunk alone. It serves searches that start after a higher one.
+    /// The maximum timestamp in this chunk alone. A search needs it if it starts after a chunk with
+    /// a higher timestamp.
     pub(crate) own_max_time_ms: u64,
 }
 
@@ -379,7 +383,8 @@ impl ChunkRow {
         header: &SortedHeader,
         log_id: u64,
     ) -> Option<Self> {
-        let crc = header.journal_id.checksum(&[header.first_position, log_id], &bytes[..28]);
+        let checksummed = &bytes[..CHUNK_ROW_CRC_POS];
+        let crc = header.journal_id.checksum(&[header.first_position, log_id], checksummed);
         let mut reader = ByteReader(bytes);
         let row = Self {
             first_offset: reader.u64()?,
@@ -387,7 +392,7 @@ impl ChunkRow {
             max_time_ms: reader.u64()?,
             own_max_time_ms: reader.u64()?,
         };
-        (bytes[28..] == crc.to_le_bytes()).then_some(row)
+        (bytes[CHUNK_ROW_CRC_POS..] == crc.to_le_bytes()).then_some(row)
     }
 }
 
@@ -400,7 +405,7 @@ pub(crate) fn put_chunk(
     out: &mut Vec<u8>,
 ) {
     let start = out.len();
-    out.extend_from_slice(&[0; 4]);
+    out.extend_from_slice(&[0; CRC_BYTES]);
     let ChunkCounts { offsets, payloads, bytes } = chunk.counts();
     put_varint(chunk.first_offset(), out);
     put_varint(offsets.into(), out);
@@ -414,8 +419,8 @@ pub(crate) fn put_chunk(
     } else {
         out.extend_from_slice(chunk.frames());
     }
-    let crc = header.journal_id.checksum(&[log_id], &out[start + 4..]);
-    out[start..start + 4].copy_from_slice(&crc.to_le_bytes());
+    let (stored_crc, content) = out[start..].split_at_mut(CRC_BYTES);
+    stored_crc.copy_from_slice(&header.journal_id.checksum(&[log_id], content).to_le_bytes());
 }
 
 #[derive(Debug)]
@@ -467,6 +472,7 @@ pub(crate) fn read_chunk(bytes: &[u8], header: &SortedHeader, log_id: u64) -> Op
         return Chunk::from_frames(first_offset, start_bytes, time_ms, counts, reader.0)
             .map(StoredChunk::Inline);
     }
+
     let pos = reader.varint32()?;
     let crc = reader.u32()?;
     let end = pos.checked_add(payload_bytes).filter(|end| *end <= header.retained_wal_bytes);

@@ -172,13 +172,15 @@ impl<T: ReadFile> SegmentMerge<T> {
         if self.block >= self.sources[last].sorted.trailer.block_count() {
             return Ok(false);
         }
-        let mut read_rows = |index: usize| match self.sources[index]
-            .reader()
-            .and_then(|reader| reader.read_rows(self.block))
-        {
-            Err(error) if error.is_corruption() => fallback(index, self.block, error),
-            rows => rows,
+        let mut read_rows = |index: usize| {
+            let rows = self.sources[index].reader().and_then(|reader| reader.read_rows(self.block));
+            match rows {
+                Err(error) if error.is_corruption() => fallback(index, self.block, error),
+                rows => rows,
+            }
         };
+
+        // A log that the newest source lacks was deleted before that source was written.
         let mut logs: VecDeque<MergedLog> = VecDeque::new();
         for (name, slot, log_in_segment) in read_rows(last)? {
             let Some((from, _)) = starts(slot, log_in_segment.summary.id) else { continue };

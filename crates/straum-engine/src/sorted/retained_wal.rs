@@ -101,6 +101,7 @@ impl<T: ReadFile> PayloadFile for RetainedWalSegment<T> {
         may_wait: bool,
         payload: &mut [u8],
     ) -> Result<bool, ReadError> {
+        // Holding the sorted segment keeps the WAL file from being deleted during the read.
         let Some(_sorted) = self.sorted.upgrade() else {
             return Err(self.file.io_error(io::ErrorKind::NotFound.into()));
         };

@@ -36,6 +36,12 @@ const INSTANCE: u8 = 4;
 const COMPACTED_PREFIX: u8 = 5;
 const SHARE_PARTITION: u8 = 7;
 
+// The states of a share-partition's runs.
+const AVAILABLE: u8 = 0;
+const ACQUIRED: u8 = 1;
+const EXHAUSTED: u8 = 2;
+const REJECTED: u8 = 3;
+
 pub(crate) fn put_committed_offset(
     key: &[u8],
     stored_offset: &StoredOffset,
@@ -102,14 +108,15 @@ pub(crate) fn put_share_partition(key: &[u8], share: &SharePartition, out: &mut 
         }
         previous_end = run.offsets.end;
         match &run.state {
-            RecordState::Available => out.push(0),
+            RecordState::Available => out.push(AVAILABLE),
             RecordState::Acquired(lock) => {
-                out.push(1);
+                out.push(ACQUIRED);
                 put_varint(lock.id, out);
                 put_varint(lock.session, out);
                 put_bytes(lock.member.as_bytes(), out);
             }
-            RecordState::Archiving { was_rejected } => out.push(2 + u8::from(*was_rejected)),
+            RecordState::Archiving { was_rejected: false } => out.push(EXHAUSTED),
+            RecordState::Archiving { was_rejected: true } => out.push(REJECTED),
         }
     }
 }
@@ -175,13 +182,14 @@ fn restore_share_partition(reader: &mut ByteReader<'_>, state: &mut State) -> Op
         end = start.checked_add(reader.varint()?)?;
         let delivery_count = u16::try_from(reader.varint()?).ok()?;
         let state = match reader.byte()? {
-            0 => RecordState::Available,
-            1 => RecordState::Acquired(Arc::new(ShareLock {
+            AVAILABLE => RecordState::Available,
+            ACQUIRED => RecordState::Acquired(Arc::new(ShareLock {
                 id: reader.varint()?,
                 session: reader.varint()?,
                 member: reader.string()?.into(),
             })),
-            kind @ (2 | 3) => RecordState::Archiving { was_rejected: kind == 3 },
+            EXHAUSTED => RecordState::Archiving { was_rejected: false },
+            REJECTED => RecordState::Archiving { was_rejected: true },
             _ => return None,
         };
         runs.push(ShareRun { offsets: start..end, delivery_count, state });

@@ -22,6 +22,11 @@ use crate::state::transactions::Transaction;
 
 pub(super) const TRANSACTION: u8 = 6;
 
+// The last outcome of a transactional id.
+const NO_OUTCOME: u8 = 0;
+const ABORTED: u8 = 1;
+const COMMITTED: u8 = 2;
+
 pub(crate) fn put_transaction(
     id: &str,
     transaction: &Transaction,
@@ -49,23 +54,30 @@ pub(crate) fn put_transaction(
     }
     put_varint((*timeout_ms).into(), out);
     put_varint(*number, out);
-    out.push(was_committed.map_or(0, |committed| 1 + u8::from(committed)));
+    out.push(match was_committed {
+        None => NO_OUTCOME,
+        Some(false) => ABORTED,
+        Some(true) => COMMITTED,
+    });
     put_timestamp_delta(base_time_ms, *updated_at_ms, out);
     out.push(started_at_ms.is_some().into());
     if let Some(started_at_ms) = started_at_ms {
         put_timestamp_delta(base_time_ms, *started_at_ms, out);
     }
+
     put_varint(participants.len() as u64, out);
     for (is_group, name) in participants {
         out.push((*is_group).into());
         put_bytes(name.as_bytes(), out);
     }
+
     put_varint(logs.len() as u64, out);
     for (slot, (log_id, first_offset)) in logs {
         put_varint((*slot).into(), out);
         put_varint(*log_id, out);
         put_varint(*first_offset, out);
     }
+
     put_varint(staged.len() as u64, out);
     for (key, (version, stored_offset)) in staged {
         put_bytes(key, out);
@@ -91,8 +103,8 @@ pub(super) fn restore_transaction(
     let timeout_ms = reader.varint32()?;
     let number = reader.varint()?;
     let was_committed = match reader.byte()? {
-        0 => None,
-        last_outcome => Some(last_outcome == 2),
+        NO_OUTCOME => None,
+        last_outcome => Some(last_outcome == COMMITTED),
     };
     let updated_at_ms = reader.timestamp_from_delta(base_time_ms)?;
     let mut started_at_ms = None;
@@ -109,6 +121,7 @@ pub(super) fn restore_transaction(
         started_at_ms,
         ..Transaction::default()
     };
+
     for _ in 0..reader.varint()? {
         restored.participants.insert((reader.byte()? == 1, reader.string()?.into()));
     }

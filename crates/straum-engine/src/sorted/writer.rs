@@ -17,6 +17,7 @@ use crate::predecessor::JournalEnd;
 use crate::state::State;
 use crate::state::log::LogSummary;
 
+/// The size at which a state block ends. Its last item may extend beyond that.
 const STATE_BLOCK_BYTES: usize = 32 * 1024;
 
 /// The read size for verification. It is small enough that the data stays in the CPU cache until it
@@ -158,13 +159,13 @@ impl<T> SegmentWriter<T> {
         let own_max_time_ms = chunk.max_time_ms();
         log.max_time_ms = log.max_time_ms.max(own_max_time_ms);
         log.chunk_count += 1;
-        ChunkRow {
+        let row = ChunkRow {
             first_offset: chunk.first_offset(),
             pos: (pos - log.start_pos) as u32,
             max_time_ms: log.max_time_ms,
             own_max_time_ms,
-        }
-        .encode(&self.header, log.summary.id, &mut log.chunk_rows);
+        };
+        row.encode(&self.header, log.summary.id, &mut log.chunk_rows);
         if retained_location.is_some() {
             log.retained_wal_bytes += u64::from(chunk.counts().bytes);
         }

@@ -3,6 +3,9 @@
 use crate::bytes::{ByteReader, put_bytes};
 use crate::offset::Offset;
 
+/// The most that the length of a name takes as a varint, rounded up.
+const LENGTH_PREFIX_BYTES: usize = 5;
+
 /// A group's committed offset for a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommittedOffset<'a> {
@@ -32,7 +35,7 @@ impl StoredOffset {
 /// Returns the map key of a committed offset: the length-prefixed group name followed by the log
 /// name.
 pub(crate) fn offset_key(group: &str, log: &str) -> Vec<u8> {
-    let mut key = Vec::with_capacity(5 + group.len() + log.len());
+    let mut key = Vec::with_capacity(LENGTH_PREFIX_BYTES + group.len() + log.len());
     put_bytes(group.as_bytes(), &mut key);
     key.extend_from_slice(log.as_bytes());
     key

@@ -50,6 +50,7 @@ impl State {
         if !is_complete || !is_needed {
             return Outcome::NotFound;
         }
+
         let old = self.compacted_prefixes.get(&id).map(|old| old.log_name.clone());
         self.compacted_prefixes
             .insert(id, CompactedPrefix { log_name: prefix.into(), checkpoint: checkpoint.into() });

@@ -1,5 +1,5 @@
-//! Replica instances in a cluster journal: which of their commit groups have been applied, and which
-//! data objects those refer to.
+//! Replica instances in a cluster journal: which of their commit groups have been applied, and
+//! which data objects those commit groups refer to.
 
 use std::collections::{BTreeMap, HashMap};
 

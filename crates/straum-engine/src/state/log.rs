@@ -11,7 +11,7 @@ use std::sync::Arc;
 use crate::chunk::budget::LogBudget;
 use crate::chunk::thin_vec::ThinVec;
 use crate::chunk::{Chunk, ChunkCursor, PayloadLocation, WalLocation};
-use crate::offset::Offset;
+use crate::offset::{MAX_OFFSET, Offset};
 use crate::read::{ChunkSlice, ColdLogId, Payloads};
 
 /// The minimum size at which a freeze closes the open chunk. A smaller chunk stays open, with its
@@ -141,10 +141,11 @@ impl Log {
         location: PayloadLocation,
     ) -> Option<Offset> {
         let offset = self.next_offset();
-        offset.checked_add(count.into()).filter(|next| *next <= crate::offset::MAX_OFFSET)?;
+        offset.checked_add(count.into()).filter(|next| *next <= MAX_OFFSET)?;
         if self.frozen.epoch != epoch {
             self.freeze_for_epoch(epoch);
         }
+
         let encoded_ref;
         let (payload, wal_location, object_size) = match location {
             PayloadLocation::Memory => (payload, None, None),
@@ -155,6 +156,7 @@ impl Log {
             }
             PayloadLocation::Object(size_bytes) => (payload, None, Some(size_bytes)),
         };
+
         if wal_location.is_some()
             || !self.open.can_fit(payload.len(), count)
             || object_size.is_some_and(|size_bytes| !self.open.can_fit_object_ref(size_bytes))
@@ -255,20 +257,18 @@ impl Log {
         let start = before.clamp(self.start_offset, self.next_offset());
         self.start_bytes = self.bytes_before(start);
         self.start_offset = start;
+
         let max_evictable = flushing_epoch
             .map_or(self.closed.len(), |epoch| self.frozen_chunks_and_open_bytes(epoch).0);
         let evicted =
             self.closed[..max_evictable].partition_point(|chunk| chunk.next_offset() <= start);
         self.closed.remove_first(evicted);
-        #[expect(clippy::cast_possible_truncation, reason = "the value came from a u32")]
-        {
-            self.frozen.closed_chunks =
-                (self.frozen.closed_chunks as usize).saturating_sub(evicted) as u32;
-        }
+        let evicted = u32::try_from(evicted).unwrap_or(u32::MAX);
+        self.frozen.closed_chunks = self.frozen.closed_chunks.saturating_sub(evicted);
     }
 
-    /// Like [`truncate`](Self::truncate), for offsets that probably hold no data. Those that are
-    /// not in memory do not count as deleted bytes.
+    /// Like [`truncate`](Self::truncate), for offsets that probably hold no data. If `before` is
+    /// not in memory, the size of the log is left unchanged instead of being estimated.
     pub(crate) fn truncate_gap(&mut self, before: Offset, flushing_epoch: Option<u32>) {
         let start_bytes = self.start_bytes;
         let is_estimate = before < self.first_offset_in_memory();
@@ -286,12 +286,9 @@ impl Log {
     /// Returns the total size of the payloads before `offset`. It is an estimate if the offset is
     /// not in memory.
     pub(crate) fn bytes_before(&self, offset: Offset) -> u64 {
-        let (first, first_bytes) = match self.closed.first() {
-            Some(chunk) => (chunk.first_offset(), chunk.log_byte_range().start),
-            None => (self.open.first_offset(), self.open.log_byte_range().start),
-        };
+        let first = self.first_offset_in_memory();
         if offset < first {
-            let interpolated_bytes = u128::from(first_bytes.saturating_sub(self.start_bytes))
+            let interpolated_bytes = u128::from(self.cold_bytes().saturating_sub(self.start_bytes))
                 * u128::from(offset - self.start_offset)
                 / u128::from(first - self.start_offset);
             return self.start_bytes + u64::try_from(interpolated_bytes).unwrap_or(0);
@@ -351,8 +348,8 @@ impl Log {
         ColdLogId { slot, id: self.id, start_offset: self.start_offset }
     }
 
-    /// Returns the total size of the payloads that are not in memory. It includes truncated ones,
-    /// because their share is only an estimate.
+    /// Returns the total size of the payloads that are not in memory. It includes truncated
+    /// payloads, because their portion of the total is only an estimate.
     pub(crate) fn cold_bytes(&self) -> u64 {
         self.closed.first().map_or(&self.open, |closed| &closed.chunk).log_byte_range().start
     }
@@ -504,7 +501,7 @@ mod tests {
 
     #[test]
     fn append_fails_when_offsets_are_exhausted() {
-        let next_offset = crate::offset::MAX_OFFSET - 1;
+        let next_offset = MAX_OFFSET - 1;
         let mut log = Log::new(LogSummary { next_offset, ..EMPTY_SUMMARY }, 0);
         assert_eq!(log.append(b"", 2, 5, 0, PayloadLocation::Memory), None);
         assert_eq!(log.append(b"", 1, 5, 0, PayloadLocation::Memory), Some(next_offset));

@@ -64,6 +64,7 @@ pub(crate) struct LogTable {
     finished_advances: Vec<WatermarkAdvance>,
     /// The first offsets of the transactions that hold back last stable offsets.
     pub(crate) unstable: UnstableOffsets,
+    /// The total length of the names of the logs that exist.
     name_bytes: u64,
     /// The size of the large payloads appended since the last freeze, which are also in a WAL
     /// segment.
@@ -117,7 +118,8 @@ struct NameEntry {
 }
 
 impl NameEntry {
-    /// Expands the cached 32-bit hash to 64 bits.
+    /// Expands the cached 32-bit hash to 64 bits. Multiplying by 2^64 divided by the golden ratio
+    /// spreads it into the high bits, which the table also uses.
     fn expand_hash(hash: u32) -> u64 {
         u64::from(hash).wrapping_mul(0x9E37_79B9_7F4A_7C15)
     }
@@ -129,23 +131,27 @@ struct LogSlot {
     log: Log,
 }
 
-/// The location of a log name in the `names` arena: the start in the high bits and the length in
-/// the low 16 bits.
+/// The location of a log name in the `names` arena: the start in the high bits, and the length in
+/// the low [`NAME_LENGTH_BITS`].
 #[derive(Clone, Copy, Debug)]
 struct NameSpan(u64);
 
-const _: () = assert!(MAX_NAME_BYTES < 1 << 16, "the length of a log name must fit in 16 bits");
+const NAME_LENGTH_BITS: u32 = 16;
+
+const _: () = assert!(MAX_NAME_BYTES < 1 << NAME_LENGTH_BITS, "every name's length must fit");
 
 impl NameSpan {
     fn intern(names: &mut String, name: &str) -> Self {
-        let packed = (names.len() as u64) << 16 | name.len() as u64;
+        let packed = (names.len() as u64) << NAME_LENGTH_BITS | name.len() as u64;
         names.push_str(name);
         Self(packed)
     }
 
     fn range(self) -> Range<usize> {
-        let pos = (self.0 >> 16) as usize;
-        pos..pos + (self.0 & 0xffff) as usize
+        let Self(packed) = self;
+        let start = (packed >> NAME_LENGTH_BITS) as usize;
+        let length = (packed % (1 << NAME_LENGTH_BITS)) as usize;
+        start..start + length
     }
 }
 
@@ -276,6 +282,7 @@ impl LogTable {
         Some(self.find(name)?.1)
     }
 
+    /// Returns the slot and the log with this name.
     pub(crate) fn find(&self, name: &str) -> Option<(u32, &Log)> {
         let slot = self.find_slot(name)?;
         Some((slot, self.get_by_slot(slot)?.1))
@@ -283,9 +290,10 @@ impl LogTable {
 
     pub(crate) fn get_mut(&mut self, name: &str) -> Option<&mut Log> {
         let slot = self.find_slot(name)?;
-        Some(&mut self.slots.get_mut(slot as usize)?.as_mut()?.log)
+        self.get_by_slot_mut(slot)
     }
 
+    /// Returns the name and the log in this slot.
     pub(crate) fn get_by_slot(&self, slot: u32) -> Option<(&str, &Log)> {
         let slot = self.slots.get(slot as usize)?.as_ref()?;
         Some((&self.names[slot.name.range()], &slot.log))
@@ -362,6 +370,7 @@ impl LogTable {
         {
             self.deleted.insert(slot, (name.into(), deleted.log.frozen_summary(epoch)));
         }
+
         self.free_slots.push(Reverse(slot));
         self.append_checksums.remove(&deleted.log.id);
         self.by_topic.remove(name, || slot);
@@ -462,6 +471,7 @@ impl LogTable {
     pub(crate) fn finish_sync(&mut self, sync: u32) -> GrownLogIter<'_> {
         self.unstable.finish_sync(sync);
         self.finished_advances.clear();
+        // Sync numbers wrap around, so they are compared by the sign of their difference.
         let is_later =
             |advance: &WatermarkAdvance| advance.sync.wrapping_sub(sync).cast_signed() > 0;
         let end =

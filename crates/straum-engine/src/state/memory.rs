@@ -21,6 +21,16 @@ const PRODUCER_BYTES: u64 = 256;
 const TRANSACTIONAL_ID_BYTES: u64 = 416;
 /// A log that an open transaction has written to.
 const TRANSACTION_LOG_BYTES: u64 = 112;
+// What an item takes apart from the allocations for its names and values.
+const COMMITTED_OFFSET_BYTES: u64 = 112;
+const REGISTER_BYTES: u64 = 80;
+const STAGED_OFFSET_BYTES: u64 = 488;
+const PARTICIPANT_BYTES: u64 = 112;
+/// Includes the first node of the share-partition's runs.
+const SHARE_PARTITION_BYTES: u64 = 768;
+
+/// The granularity of heap allocations.
+const ALLOCATION_STEP_BYTES: u64 = 16;
 
 /// The prefix of the registers that [`StateSize::group_register_bytes`] counts.
 const GROUP_REGISTER_PREFIX: &str = "groups";
@@ -33,31 +43,32 @@ pub struct StateSize {
     pub bytes: u64,
     /// The number of pairs of a producer id and a log that it has appended to.
     pub producers: u64,
-    /// The part of `bytes` that those take.
+    /// The part of `bytes` that the producers take.
     pub producer_bytes: u64,
     /// The number of transactional ids.
     pub transactional_ids: u64,
-    /// The part of `bytes` that those take, without their open transactions.
+    /// The part of `bytes` that the transactional ids take, without their open transactions.
     pub transactional_id_bytes: u64,
     /// The number of committed offsets.
     pub committed_offsets: u64,
     /// The part of `bytes` that the contents of open transactions take.
     pub open_transaction_bytes: u64,
-    /// The part of `bytes` that the registers take whose names start with `groups`.
+    /// The part of `bytes` that is taken by the registers whose names start with `groups`.
     pub group_register_bytes: u64,
-    /// The number of records that share groups have in flight. Consecutive ones in the same state
-    /// count as one, unless they are locked.
+    /// The number of records that share groups have in flight. Consecutive records in the same
+    /// state count as one, unless they are locked.
     pub in_flight_records: u64,
 }
 
-/// What a write batch adds to a transaction, until that ends.
+/// What a write batch adds to a transaction's memory, until the transaction ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TransactionGrowth {
     /// The producer id and the number of the transaction, if its transactional id is known.
     pub transaction: Option<(u64, u64)>,
     /// The estimated memory, in bytes.
     pub bytes: u64,
-    /// The resulting number of logs, participants or staged offsets: the highest of those that grow.
+    /// The resulting number of logs, participants or staged offsets. If several of these numbers
+    /// grow, it is the highest.
     pub item_count: usize,
 }
 
@@ -75,28 +86,29 @@ impl StateSize {
 
 /// Returns the size of a heap allocation. Allocators round up by an eighth on average.
 fn allocation_bytes(len: usize) -> u64 {
-    (len as u64 + len as u64 / 8).next_multiple_of(16)
+    (len as u64 + len as u64 / 8).next_multiple_of(ALLOCATION_STEP_BYTES)
 }
+
+// In the following functions, a factor is the number of maps and indexes that copy a key or name.
 
 fn offset_bytes(key_len: usize, metadata_len: usize) -> u64 {
-    112 + 2 * allocation_bytes(key_len) + allocation_bytes(metadata_len)
+    COMMITTED_OFFSET_BYTES + 2 * allocation_bytes(key_len) + allocation_bytes(metadata_len)
 }
 
-/// Includes the first node of its runs, and its key in every index.
 fn share_partition_bytes(key_len: usize) -> u64 {
-    768 + 4 * allocation_bytes(key_len)
+    SHARE_PARTITION_BYTES + 4 * allocation_bytes(key_len)
 }
 
 fn register_bytes(name: &str, value_len: usize) -> u64 {
-    80 + allocation_bytes(name.len()) + allocation_bytes(value_len)
+    REGISTER_BYTES + allocation_bytes(name.len()) + allocation_bytes(value_len)
 }
 
 pub(super) fn staged_bytes(key_len: usize, metadata_len: usize) -> u64 {
-    488 + 3 * allocation_bytes(key_len) + allocation_bytes(metadata_len)
+    STAGED_OFFSET_BYTES + 3 * allocation_bytes(key_len) + allocation_bytes(metadata_len)
 }
 
 pub(super) fn participant_bytes(name: &str) -> u64 {
-    112 + 2 * allocation_bytes(name.len())
+    PARTICIPANT_BYTES + 2 * allocation_bytes(name.len())
 }
 
 impl Footprint<Box<[u8]>> for StoredOffset {
@@ -215,11 +227,10 @@ impl State {
             Command::SetRegister { name, value: Some(value) } => register_growth(name, value.len()),
             Command::PutTopic { register, partitions, metadata, .. } => {
                 let old_partitions = self.topic(register).map_or(0, |topic| topic.partitions);
-                u64::from(partitions.saturating_sub(old_partitions)) * LOG_BYTES
-                    + register_growth(
-                        register,
-                        size_of::<u128>() + size_of::<u32>() + metadata.len(),
-                    )
+                let added_partitions = u64::from(partitions.saturating_sub(old_partitions));
+                // The register holds the topic id, the partition count and the metadata.
+                let value_len = size_of::<u128>() + size_of::<u32>() + metadata.len();
+                added_partitions * LOG_BYTES + register_growth(register, value_len)
             }
             _ => 0,
         }
@@ -242,9 +253,9 @@ impl State {
         let unknown = Transaction::default();
         for command in batch.commands() {
             let id = match command {
-                Command::Append(Append { producer: Some(it), transaction: Some(_), .. }) => {
-                    self.transactional_id(it.id)
-                }
+                Command::Append(Append {
+                    producer: Some(producer), transaction: Some(_), ..
+                }) => self.transactional_id(producer.id),
                 Command::AddToTransaction { issuer, .. } | Command::StageOffset { issuer, .. } => {
                     Some(issuer.transactional_id)
                 }

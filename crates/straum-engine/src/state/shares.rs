@@ -82,8 +82,8 @@ impl ShareRun {
         if self.state == RecordState::Available { self.count() } else { 0 }
     }
 
-    /// Returns the number of runs that this one can become without an acquisition. Acknowledgements
-    /// can split a locked run anywhere; the others only shrink from their start.
+    /// Returns the number of runs that this run can become without an acquisition. Acknowledgements
+    /// can split a locked run anywhere. A run in any other state only shrinks from its start.
     fn weight(&self) -> u64 {
         if matches!(self.state, RecordState::Acquired(_)) { self.count() } else { 1 }
     }
@@ -172,8 +172,8 @@ impl SharePartition {
         before.into_iter().chain(self.runs.range(offsets.clone())).map(|(_, run)| run)
     }
 
-    /// Returns the same transitions, with a range for each run that `session` holds. A range is not
-    /// split beyond another run, where its check fails.
+    /// Returns the same transitions, with a range for each run that `session` holds. Splitting a
+    /// range stops at the first run that the session does not hold, because the check fails there.
     pub(crate) fn split_at_runs(
         &self,
         ranges: ShareRanges<'_>,
@@ -221,8 +221,9 @@ impl SharePartition {
         let mut acquired = 0_u64;
         let mut result = Ok(());
         let affordable = self.affordable_count(allowance);
-        // Beyond the budget, no record may be passed over, since that would split its run.
-        // One is affordable only if all runs are available, so the search ends at the first.
+        // Beyond the budget, only the first available record may be acquired, since passing over a
+        // record would split its run. A record is then affordable only if all runs are available,
+        // so the search for it ends at the first run.
         let mut only_offset = (allowance == 0 && affordable > 0).then(|| self.first_available(0));
         for (offsets, transition) in ranges.iter() {
             let count = offsets.end - offsets.start;
@@ -237,7 +238,7 @@ impl SharePartition {
                     offsets.start <= next_offset
                 }
                 Transition::Acquire(_) if acquired > affordable => false,
-                Transition::Acquire(_) if only_offset.is_some_and(|it| it != offsets.start) => {
+                Transition::Acquire(_) if only_offset.is_some_and(|only| only != offsets.start) => {
                     false
                 }
                 Transition::Acquire(0) => {
@@ -261,7 +262,7 @@ impl SharePartition {
         result
     }
 
-    /// Applies transitions that are allowed. `lock` is the one for acquisitions and renewals.
+    /// Applies transitions that are allowed. Acquired and renewed records get `lock`.
     fn apply(
         &mut self,
         ranges: impl IntoIterator<Item = (Range<Offset>, Transition)>,
@@ -304,25 +305,17 @@ impl SharePartition {
                 }
             }
         }
-        let [count, exhausted] = [changed, exhausted].map(|it| it.try_into().unwrap_or(u32::MAX));
-        Outcome::RecordsChanged { count, exhausted }
+        let saturate = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
+        Outcome::RecordsChanged { count: saturate(changed), exhausted: saturate(exhausted) }
     }
 
     /// Removes the in-flight records among some offsets, and returns them.
     fn take(&mut self, offsets: &Range<Offset>) -> Vec<ShareRun> {
-        for at in [offsets.start, offsets.end] {
-            let before = self.runs.range_mut(..at).next_back();
-            if let Some((_, run)) = before.filter(|(_, run)| run.offsets.end > at) {
-                let rest = ShareRun { offsets: at..run.offsets.end, ..run.clone() };
-                self.weight -= run.weight();
-                run.offsets.end = at;
-                self.weight += run.weight() + rest.weight();
-                self.locked.extend(rest.lock_key());
-                self.runs.insert(at, rest);
-            }
-        }
+        self.split_run_at(offsets.start);
+        self.split_run_at(offsets.end);
         let runs = self.runs.extract_if(offsets.clone(), |_, _| true).map(|(_, run)| run);
         let runs: Vec<_> = runs.collect();
+
         for key in runs.iter().filter_map(ShareRun::lock_key) {
             self.locked.remove(&key);
         }
@@ -335,6 +328,18 @@ impl SharePartition {
         runs
     }
 
+    /// Splits the run that contains both `offset` and the offset before it, if there is one.
+    fn split_run_at(&mut self, offset: Offset) {
+        let before = self.runs.range_mut(..offset).next_back();
+        let Some((_, run)) = before.filter(|(_, run)| run.offsets.end > offset) else { return };
+        let rest = ShareRun { offsets: offset..run.offsets.end, ..run.clone() };
+        self.weight -= run.weight();
+        run.offsets.end = offset;
+        self.weight += run.weight() + rest.weight();
+        self.locked.extend(rest.lock_key());
+        self.runs.insert(offset, rest);
+    }
+
     /// Adds a run, and merges it with equal neighbors.
     fn insert(&mut self, mut run: ShareRun) {
         self.in_flight += run.count();
@@ -343,16 +348,19 @@ impl SharePartition {
         let is_equal = |other: &ShareRun| {
             other.delivery_count == run.delivery_count && other.state == run.state
         };
+
         let before = self.runs.range(..start).next_back().map(|(_, before)| before);
         let before = before.filter(|before| before.offsets.end == start && is_equal(before));
         let start = before.map_or(start, |before| before.offsets.start);
         self.weight -= before.map_or(0, ShareRun::weight);
+
         let merges_after = self.runs.get(&end).is_some_and(is_equal);
         let after = if merges_after { self.runs.remove(&end) } else { None };
         self.weight -= after.as_ref().map_or(0, ShareRun::weight);
         if let Some(key) = after.as_ref().and_then(ShareRun::lock_key) {
             self.locked.remove(&key);
         }
+
         run.offsets = start..after.map_or(end, |after| after.offsets.end);
         self.weight += run.weight();
         self.locked.extend(run.lock_key());
@@ -364,10 +372,11 @@ impl SharePartition {
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(PartialEq))]
 pub(crate) struct InFlightIndex {
-    /// Their keys.
+    /// The keys of these share-partitions.
     pub(crate) keys: BTreeSet<Box<[u8]>>,
-    /// Their [weight](SharePartition::weight), by group and in total.
+    /// The sum of their [weights](SharePartition::weight), by group.
     pub(crate) by_group: BTreeMap<Box<str>, u64>,
+    /// The sum of all their weights.
     pub(crate) total: u64,
 }
 
@@ -452,6 +461,7 @@ impl State {
         ranges: ShareRanges<'_>,
         dead_letters: Option<DeadLetters<'_>>,
     ) -> Result<Outcome, Outcome> {
+        // Archiving involves no session and acquires nothing, so all three numbers are 0.
         self.shares.get(key).ok_or(Outcome::NotFound)?.check(ranges, 0, 0, 0)?;
         if let Some(dead_letters) = dead_letters {
             let outcome = self.append_dead_letters(dead_letters);
@@ -491,9 +501,9 @@ impl State {
         self.shares.remove(&key.into())
     }
 
-    /// Prepares for an update that follows lost ones, in a repair. The records that those may have
-    /// acquired become available, since their fate is unknown. Otherwise they would leave a gap, and
-    /// all later commands of the share-partition would fail.
+    /// Prepares for an update that follows lost updates, in a repair. The records that the lost
+    /// updates may have acquired become available, since their fate is unknown. Otherwise they
+    /// would leave a gap, and all later commands of the share-partition would fail.
     pub(crate) fn bridge_share_gap(&mut self, command: &ShareCommand<'_>) {
         let ShareAction::Update { rules, ranges, .. } = command.action else { return };
         if !ranges.iter().any(|(_, transition)| matches!(transition, Transition::Acquire(_))) {
@@ -504,9 +514,9 @@ impl State {
         self.apply_share_command(&ShareCommand { action, ..*command });
         let bridge = |share: &mut SharePartition| {
             // The update itself covers the offsets from its first range on.
-            let starts =
-                ranges.iter().map(|(range, _)| range).find(|it| it.end > share.next_offset);
-            let offsets = share.next_offset..starts.map_or(0, |range| range.start);
+            let mut updated = ranges.iter().map(|(range, _)| range);
+            let first_new = updated.find(|range| range.end > share.next_offset);
+            let offsets = share.next_offset..first_new.map_or(0, |range| range.start);
             let capacity = u64::from(rules.max_in_flight).saturating_sub(share.in_flight);
             if !offsets.is_empty() && offsets.end - offsets.start <= capacity {
                 share.next_offset = offsets.end;
@@ -634,11 +644,16 @@ mod tests {
                     ShareAction::Update { member: "m", session, rules, budget: 99, ranges },
                 );
                 let mut changed = model.clone();
-                let mut steps =
-                    list.iter().flat_map(|(range, it)| range.clone().map(|at| (at, *it)));
-                let added = steps.clone().filter(|(_, it)| *it == Transition::Acquire(0)).count();
-                let is_allowed = steps.all(|(at, it)| changed.step(at, it, &lock, rules).is_some())
-                    && (added == 0 || model.records.len() + added <= 24);
+                let mut steps = list.iter().flat_map(|(range, transition)| {
+                    range.clone().map(|offset| (offset, *transition))
+                });
+                let added = steps
+                    .clone()
+                    .filter(|(_, transition)| *transition == Transition::Acquire(0))
+                    .count();
+                let is_allowed = steps.all(|(offset, transition)| {
+                    changed.step(offset, transition, &lock, rules).is_some()
+                }) && (added == 0 || model.records.len() + added <= 24);
                 assert_eq!(
                     matches!(outcome, Outcome::RecordsChanged { .. }),
                     is_allowed,
@@ -646,7 +661,7 @@ mod tests {
                 );
                 if is_allowed {
                     model = changed;
-                    successes = successes + 1;
+                    successes += 1;
                 }
             }
             let (key, share) = state.shares.range(..).next().unwrap();

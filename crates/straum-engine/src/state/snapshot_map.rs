@@ -254,7 +254,9 @@ mod tests {
         /// Compares the map with a `BTreeMap` model, and the snapshot with a clone of that model. A
         /// partially released snapshot is not read.
         #[test]
-        fn matches_model_and_snapshot_is_immutable(ops in proptest::collection::vec(map_op_strategy(), 0..200)) {
+        fn matches_model_and_snapshot_is_immutable(
+            ops in proptest::collection::vec(map_op_strategy(), 0..200),
+        ) {
             let mut map = SnapshotMap::default();
             let mut model = BTreeMap::new();
             let mut snapshot: Option<BTreeMap<u8, u8>> = None;
@@ -264,7 +266,9 @@ mod tests {
                         map.insert(key, value);
                         model.insert(key, value);
                     }
-                    MapOp::Remove(key) => prop_assert_eq!(map.remove(&key), model.remove(&key).is_some()),
+                    MapOp::Remove(key) => {
+                        prop_assert_eq!(map.remove(&key), model.remove(&key).is_some());
+                    }
                     MapOp::Update(key, value) => {
                         let changed = map.get_mut(&key);
                         let expected = model.get_mut(&key);
@@ -284,13 +288,14 @@ mod tests {
                 let all: Vec<_> = map.iter_from(0).map(|(key, value)| (*key, *value)).collect();
                 prop_assert_eq!(all, model.clone().into_iter().collect::<Vec<_>>());
                 let from_7: Vec<_> = map.iter_from(7).map(|(key, _)| *key).collect();
-                prop_assert_eq!(from_7, model.range(7..).map(|(key, _)| *key).collect::<Vec<_>>());
+                let expected: Vec<_> = model.range(7..).map(|(key, _)| *key).collect();
+                prop_assert_eq!(from_7, expected);
                 prop_assert!((0..20).all(|key| map.get(&key) == model.get(&key)));
                 let bytes: u64 = model.keys().copied().map(u64::from).sum();
                 prop_assert_eq!((map.len(), map.bytes()), (model.len() as u64, bytes));
                 if let Some(snapshot) = &snapshot {
-                    let after_3: Vec<_> = map.iter_snapshot(Some(&3)).map(|(key, value)| (*key, *value)).collect();
-                    prop_assert_eq!(after_3, snapshot.range(4..).map(|(key, value)| (*key, *value)).collect::<Vec<_>>());
+                    let after_3: Vec<_> = map.iter_snapshot(Some(&3)).collect();
+                    prop_assert_eq!(after_3, snapshot.range(4..).collect::<Vec<_>>());
                 }
             }
         }

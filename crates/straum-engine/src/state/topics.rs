@@ -228,7 +228,8 @@ mod tests {
             let producer = rng.u8(..2);
             let register = ["topic/a", "topic/b"][usize::from(id)];
             let group = ["g", "h"][rng.usize(..2)];
-            let (id, log) = (id.into(), &*partition_log(id.into(), rng.u32(..2)));
+            let id = u128::from(id);
+            let log = &*partition_log(id, rng.u32(..2));
             let transactional_id = ["t", "u"][usize::from(producer)];
             let new_producer_id = producer.into();
             let producer = ProducerEpoch { id: new_producer_id, epoch: 0 };

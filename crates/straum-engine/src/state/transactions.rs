@@ -56,7 +56,7 @@ pub(crate) struct Transaction {
 }
 
 /// The transactional ids that have staged an offset for one key, by that offset's version. A commit
-/// then visits only those that it supersedes.
+/// then visits only the staged offsets that it supersedes.
 pub(super) type StagingOrder = BTreeSet<(RegisterVersion, Arc<str>)>;
 
 fn participant_key(participant: TransactionParticipant<'_>) -> (bool, Box<str>) {
@@ -105,26 +105,32 @@ impl Transaction {
         let producer = end.issuer.producer;
         let done = Outcome::ProducerAssigned(self.producer);
         let is_same_outcome = self.was_committed == Some(end.is_commit);
-        match () {
-            () if producer == self.producer && end.bumps_epoch && !end.is_commit => Ok(()),
-            () if producer == self.producer && !end.bumps_epoch && is_same_outcome => Err(done),
-            () if producer == self.producer => Err(Outcome::NotInTransaction),
-            () if end.bumps_epoch && self.previous == Some(producer) => {
-                Err(match self.was_committed {
-                    None => Outcome::Fenced,
-                    Some(_) if is_same_outcome => done,
-                    Some(_) => Outcome::NotInTransaction,
-                })
-            }
-            () if producer.id == self.producer.id => Err(Outcome::Fenced),
-            () => Err(Outcome::UnknownProducer),
+        if producer == self.producer {
+            return match (end.bumps_epoch, end.is_commit) {
+                (true, false) => Ok(()),
+                (false, _) if is_same_outcome => Err(done),
+                _ => Err(Outcome::NotInTransaction),
+            };
         }
+        if end.bumps_epoch && self.previous == Some(producer) {
+            // The producer has missed the response that carried its new epoch.
+            return Err(match self.was_committed {
+                None => Outcome::Fenced,
+                Some(_) if is_same_outcome => done,
+                Some(_) => Outcome::NotInTransaction,
+            });
+        }
+        Err(if producer.id == self.producer.id {
+            Outcome::Fenced
+        } else {
+            Outcome::UnknownProducer
+        })
     }
 }
 
 /// The offsets that hold back each log's last stable offset: the first offsets of open
-/// transactions, and of transactions whose end is not durable yet. They are kept in shared maps,
-/// because almost all logs have none.
+/// transactions, and of transactions whose end is not durable yet. Each map covers all logs,
+/// because almost all logs have no such offset.
 #[derive(Debug, Default)]
 pub(crate) struct UnstableOffsets {
     /// The transactional ids of open transactions, by slot and first offset.
@@ -203,8 +209,8 @@ impl State {
         self.transactional_ids.get(&producer_id).map(|id| &**id)
     }
 
-    /// Returns the copy of a transactional id that all indexes share. An id may be long, and a
-    /// transaction refers to it once for each of its logs.
+    /// Returns the one copy of a transactional id that all indexes refer to. An id may be long, and
+    /// a transaction refers to it once for each of its logs.
     fn interned_id(&self, id: &str) -> Arc<str> {
         self.transactions.get_key_value(id).map_or_else(|| id.into(), |(id, _)| Arc::clone(id))
     }
@@ -229,6 +235,7 @@ impl State {
         if !is_view_current || open.is_some() {
             return Outcome::StaleTransaction(number);
         }
+
         let mut next = current.cloned().unwrap_or_else(|| Transaction {
             producer: ProducerEpoch { id: new_producer_id, epoch: 0 },
             number: 1,
@@ -246,6 +253,7 @@ impl State {
             }
             Some(_) => return Outcome::Fenced,
         }
+
         next.was_committed = None;
         next.timeout_ms = timeout_ms;
         next.updated_at_ms = self.time_ms;
@@ -315,8 +323,9 @@ impl State {
     /// or `None` if it may be.
     ///
     /// `sequence_outcome` is the result of the sequence number check. A duplicate is reported as
-    /// such even if its transaction has ended, unless it may claim to be in the next one: librdkafka
-    /// can reuse the sequence numbers of aborted records for new ones.
+    /// such even if its transaction has ended. The exception is a duplicate that may claim to be in
+    /// the next transaction: librdkafka can reuse the sequence numbers of aborted records for new
+    /// records.
     pub(super) fn check_transactional_append(
         &self,
         append: &Append<'_>,
@@ -397,6 +406,7 @@ impl State {
         {
             return Outcome::NotInTransaction;
         }
+
         self.last_version += 1;
         let now_ms = self.time_ms;
         let version = self.last_version;
@@ -457,6 +467,7 @@ impl State {
         if let Err(outcome) = check {
             return outcome;
         }
+
         let interned_id = self.interned_id(id);
         let Some(current) = self.transactions.get_mut(id) else { return Outcome::UnknownProducer };
         let mut ended = Transaction {
@@ -514,12 +525,14 @@ impl State {
             return;
         };
         let index = (!end.is_commit).then(|| [log_name, ABORTED_INDEX_SUFFIX].concat());
+
         let control_offset =
             self.logs.append_at(slot, end.control_record, 1, self.time_ms, PayloadLocation::Memory);
         self.logs.end_transaction(slot, first_offset);
         self.marker_bytes += end.control_record.len() as u64;
         let Some(control_offset) = control_offset else { return };
         self.logs.track_conditional_append(log_id, control_offset, end.control_record);
+
         if let Some(index) = index {
             let last_stable_offset =
                 self.logs.unstable.first_open(slot).unwrap_or(control_offset + 1);

@@ -581,7 +581,7 @@ impl Journal {
             while let Some(plan) = engine.read(log, from, 1 << 20, &mut ReadBudget::new(1 << 20, 0))
             {
                 let Ok(payloads) = plan.fetch() else {
-                    from = from + 1;
+                    from += 1;
                     is_complete = false;
                     continue;
                 };
