@@ -67,6 +67,16 @@ impl<'a> ByteReader<'a> {
         self.0.is_empty()
     }
 
+    /// Returns the bytes that have not been consumed.
+    pub(crate) fn remaining(&self) -> &'a [u8] {
+        self.0
+    }
+
+    /// Returns the next byte without consuming it.
+    pub(crate) fn peek(&self) -> Option<u8> {
+        self.0.first().copied()
+    }
+
     pub(crate) fn byte(&mut self) -> Option<u8> {
         let (&byte, rest) = self.0.split_first()?;
         self.0 = rest;

@@ -174,7 +174,8 @@ impl Chunk {
     pub(crate) fn from_single_payload<E>(
         first_offset: Offset,
         start_bytes: u64,
-        (count, time_ms): (u32, u64),
+        count: u32,
+        time_ms: u64,
         payload_bytes: u32,
         read: impl FnOnce(&mut [u8]) -> Result<(), E>,
     ) -> Result<Self, E> {
@@ -182,7 +183,14 @@ impl Chunk {
         if count == 1 {
             put_varint(u64::from(payload_bytes) << 1, &mut frames);
         } else {
-            put_long_frame_header(payload_bytes as usize, None, count, [time_ms; 2], &mut frames);
+            put_long_frame_header(
+                payload_bytes as usize,
+                None,
+                count,
+                time_ms,
+                time_ms,
+                &mut frames,
+            );
         }
         let start = frames.len();
         frames.resize(start + payload_bytes as usize, 0);
@@ -250,8 +258,15 @@ impl Chunk {
         if count == 1 && time_ms == self.end.time_ms && object_size.is_none() {
             put_varint((payload.len() as u64) << 1, &mut self.frames);
         } else {
-            let times = [self.end.time_ms, time_ms];
-            put_long_frame_header(payload.len(), object_size, count, times, &mut self.frames);
+            let previous_ms = self.end.time_ms;
+            put_long_frame_header(
+                payload.len(),
+                object_size,
+                count,
+                previous_ms,
+                time_ms,
+                &mut self.frames,
+            );
         }
         self.frames.extend_from_slice(payload);
         self.end = ChunkCursor {
@@ -316,8 +331,8 @@ impl Chunk {
     /// A reference is always alone in its chunk.
     pub(crate) fn wal_ref(&self) -> Option<WalRef> {
         let mut payloads = self.payloads(&self.start_cursor(), &self.end);
-        let (payload, object_size) = payloads.next_with_object_size()?;
-        object_size.and_then(|_| WalRef::decode(payload.bytes))
+        let framed = payloads.next_framed()?;
+        framed.object_size.and_then(|_| WalRef::decode(framed.payload.bytes))
     }
 
     pub(crate) fn offset_at(&self, cursor: &ChunkCursor) -> Offset {
@@ -473,7 +488,7 @@ impl Chunk {
         let Frame { count, time_ms, payload, .. } = frame;
         let offset = self.first_offset + u64::from(cursor.offsets);
         *cursor = ChunkCursor {
-            pos: self.end.pos - reader.0.len() as u32,
+            pos: self.end.pos - reader.remaining().len() as u32,
             offsets: cursor.offsets.checked_add(count)?,
             payloads: cursor.payloads + 1,
             bytes: cursor.bytes.saturating_add(size_bytes),

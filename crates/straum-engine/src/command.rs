@@ -233,12 +233,9 @@ pub enum TransactionParticipant<'a> {
 }
 
 impl<'a> TransactionParticipant<'a> {
-    /// Returns whether this is a group, and its name.
-    pub(crate) fn kind_and_name(self) -> (bool, &'a str) {
-        match self {
-            Self::Log(name) => (false, name),
-            Self::Group(name) => (true, name),
-        }
+    pub(crate) fn name(self) -> &'a str {
+        let (Self::Log(name) | Self::Group(name)) = self;
+        name
     }
 }
 

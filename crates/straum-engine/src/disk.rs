@@ -25,7 +25,7 @@ use std::sync::Arc;
 
 use self::cache_policy::PageCachePolicy;
 use self::recovery::{RecoveredJournal, recover};
-use self::rewriting::{RewriteLimits, SegmentRewriter};
+use self::rewriting::{RewriteLimits, SegmentReplacement, SegmentRewriter};
 use self::sorting::SortJob;
 use self::space::{DiskSpace, WriteClass, only_shrinks_state, shrinks_snapshot};
 use self::wal::{ActiveSegment, Wal, WalFlush};
@@ -483,7 +483,7 @@ impl<F: FileSystem> DiskStorage<F> {
             base_time_ms: previous.header.created_at_ms,
             previous_checksum: self.sorted.end().checksum,
         };
-        let segments = vec![(previous.header.first_position, previous.size_bytes())];
+        let segments = vec![previous.header];
         let end = self.wal.end();
         let use_incremental_producers = self.use_incremental_producers(state);
         let mut sort_job = SortJob::start(state, header, segments, end, use_incremental_producers);
@@ -617,7 +617,7 @@ impl<F: FileSystem> DiskStorage<F> {
             Err(error) if is_out_of_space(error.kind()) => return self.release_reserve(),
             Err(error) => return Err(self.mark_failed("rewrite a segment", &error).into()),
         };
-        if let Some((range, sorted)) = rewritten {
+        if let Some(SegmentReplacement { range, sorted }) = rewritten {
             let replaced = Arc::make_mut(&mut self.sorted).replace(range, Some(sorted));
             self.retired.extend(replaced);
         }

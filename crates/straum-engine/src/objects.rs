@@ -14,11 +14,12 @@ pub(crate) mod location;
 use std::fmt::Debug;
 use std::io;
 use std::ops::Range;
+use std::slice;
 use std::sync::Arc;
 
 use crate::bytes::{ByteReader, put_varint};
 use crate::chunk::budget::LogBudget;
-use crate::chunk::frames::OwnedFrames;
+use crate::chunk::frames::{FramedPayload, OwnedFrames};
 use crate::chunk::threshold::{PayloadMatch, SearchThreshold};
 use crate::errors::{ReadError, SearchError};
 use crate::files::names::FileKind;
@@ -65,6 +66,19 @@ pub trait BlockingObjectStore: Debug + Send + Sync {
     ) -> Result<(), ReadError>;
 }
 
+/// Identifies a data object. The objects of an instance sort together, by number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct DataObjectId {
+    pub(crate) instance: u64,
+    pub(crate) number: u64,
+}
+
+impl DataObjectId {
+    pub(crate) fn location(self) -> ObjectLocation {
+        ObjectLocation::Data { instance: self.instance, number: self.number }
+    }
+}
+
 /// The location of a payload in a data object, with its checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PayloadPointer {
@@ -100,37 +114,56 @@ impl PayloadPointer {
         reader.is_empty().then_some(pointer)
     }
 
+    pub(crate) fn object(&self) -> DataObjectId {
+        DataObjectId { instance: self.instance, number: self.number }
+    }
+
     pub(crate) fn object_location(&self) -> ObjectLocation {
-        ObjectLocation::Data { instance: self.instance, number: self.number }
+        self.object().location()
     }
 }
 
-/// Reads payloads, each given as a pointer and a size in bytes, and passes them to `sink` in order.
+/// A payload in a data object.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ExternalPayload {
+    pub(crate) pointer: PayloadPointer,
+    pub(crate) size_bytes: u32,
+}
+
+impl ExternalPayload {
+    /// Returns the payload's byte range in its object.
+    fn byte_range(&self) -> Range<u64> {
+        let start = self.pointer.byte_offset;
+        start..start.saturating_add(self.size_bytes.into())
+    }
+
+    /// Returns whether `bytes` have the payload's size and checksum.
+    fn matches(&self, bytes: &[u8]) -> bool {
+        let PayloadPointer { instance, number, byte_offset, crc } = self.pointer;
+        bytes.len() == self.size_bytes as usize
+            && PayloadPointer::new(instance, number, byte_offset, bytes).crc == crc
+    }
+}
+
+/// Reads payloads, and passes them to `sink` in order.
 ///
 /// # Errors
 /// A storage error, or [`ReadError::Corrupt`] if a payload has the wrong size or checksum. The
 /// corrupt payload may already have been passed to `sink`.
 pub(crate) fn read_payloads(
     object_store: &dyn BlockingObjectStore,
-    pointers: &[(PayloadPointer, u32)],
+    payloads: &[ExternalPayload],
     sink: &mut dyn FnMut(&[u8]),
 ) -> Result<(), ReadError> {
-    let to_range = |(pointer, size_bytes): &(PayloadPointer, u32)| {
-        (
-            pointer.object_location(),
-            pointer.byte_offset..pointer.byte_offset.saturating_add((*size_bytes).into()),
-        )
-    };
-    let parts: Vec<_> = pointers.iter().map(to_range).collect();
-    let mut expected = pointers.iter();
+    let to_part =
+        |payload: &ExternalPayload| (payload.pointer.object_location(), payload.byte_range());
+    let parts: Vec<_> = payloads.iter().map(to_part).collect();
+    let mut expected = payloads.iter();
     let mut corrupt = None;
     let result = object_store.read(&parts, &mut |bytes| {
-        let Some((pointer, size_bytes)) = expected.next() else { return };
-        let is_valid = bytes.len() == *size_bytes as usize
-            && PayloadPointer::new(pointer.instance, pointer.number, pointer.byte_offset, bytes)
-                == *pointer;
-        if !is_valid {
-            corrupt.get_or_insert(*pointer);
+        let Some(payload) = expected.next() else { return };
+        if !payload.matches(bytes) {
+            corrupt.get_or_insert(payload.pointer);
         }
         sink(bytes);
     });
@@ -146,9 +179,9 @@ pub(crate) fn read_payloads(
     if parts.len() > 1
         && matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof)
     {
-        // The error does not say which object is lost.
-        let lost = parts.chunks(1).find(|part| object_store.read(part, &mut |_| ()).is_err());
-        location = lost.map(|part| part[0].0).or(location);
+        // The error does not say which object is lost, so read the parts one at a time.
+        let is_lost = |part: &&_| object_store.read(slice::from_ref(*part), &mut |_| ()).is_err();
+        location = parts.iter().find(is_lost).map(|(location, _)| *location).or(location);
     }
     Err(ReadError::Io { file: location.map(ObjectLocation::object_key).unwrap_or_default(), error })
 }
@@ -237,20 +270,20 @@ fn fetch_payloads(
 ) -> Result<OwnedFrames, ReadError> {
     let mut pointers = Vec::new();
     let mut payloads = slice.payloads();
-    while let Some((payload, object_size)) = payloads.next_with_object_size() {
+    while let Some(FramedPayload { payload, object_size }) = payloads.next_framed() {
         let Some(size_bytes) = object_size else { continue };
         let pointer = PayloadPointer::decode(payload.bytes).ok_or_else(|| ReadError::Corrupt {
             file: "the journal".into(),
             byte: payload.offset,
         })?;
-        pointers.push((pointer, size_bytes));
+        pointers.push(ExternalPayload { pointer, size_bytes });
     }
 
     // Each fetched payload is preceded by the inline payloads since the previous reference.
     let mut frames = OwnedFrames::with_capacity(slice.first_offset(), slice.size_bytes());
     let mut payloads = slice.payloads();
     read_payloads(object_store, &pointers, &mut |bytes| {
-        while let Some((payload, object_size)) = payloads.next_with_object_size() {
+        while let Some(FramedPayload { payload, object_size }) = payloads.next_framed() {
             if object_size.is_some() {
                 frames.push(payload.count, payload.time_ms, bytes);
                 break;

@@ -65,6 +65,13 @@ pub(crate) struct ColdLogId {
     pub(crate) start_offset: Offset,
 }
 
+/// A log's payloads in cold storage.
+#[derive(Debug)]
+pub(crate) struct ColdLog {
+    pub(crate) storage: Arc<dyn ColdStorage>,
+    pub(crate) id: ColdLogId,
+}
+
 /// An immutable sequence of adjacent payloads of one log.
 #[derive(Clone, Debug)]
 pub(crate) enum ChunkSlice {
@@ -94,8 +101,7 @@ impl ChunkSlice {
     /// Returns whether any of the frames holds only a reference to its payload.
     pub(crate) fn has_refs(&self) -> bool {
         let mut payloads = self.payloads();
-        iter::from_fn(|| payloads.next_with_object_size())
-            .any(|(_, object_size)| object_size.is_some())
+        iter::from_fn(|| payloads.next_framed()).any(|framed| framed.object_size.is_some())
     }
 
     pub(crate) fn first_offset(&self) -> Offset {

@@ -88,12 +88,13 @@ use crate::command::{Command, OffsetCommitMode, Outcome};
 use crate::engine::Engine;
 use crate::errors::Rejection;
 use crate::identity::JournalId;
+use crate::objects::ExternalPayload;
 use crate::offset::Position;
 use crate::predecessor::Predecessor;
 use applied::AppliedState;
 use commit_group_pool::CommitGroupPool;
 use fetch::EntryFetcher;
-use format::{CommitGroup, PeerMessage};
+use format::{CommitGroup, CommitGroupId, PeerMessage};
 use garbage_collection::ObsoleteSegments;
 use local_requests::{LocalRequestQueue, PendingForward};
 use pacing::{Pacer, ProposerRole};
@@ -148,9 +149,9 @@ enum NextAction {
     /// Do nothing until the next input.
     Idle,
     /// Put an entry at this time.
-    Propose(u64),
+    Propose { at_ns: u64 },
     /// Forward the commit group to this peer at this time.
-    Forward(u64, Peer),
+    Forward { at_ns: u64, peer: Peer },
 }
 
 /// One process's view of a cluster journal.
@@ -175,9 +176,9 @@ pub struct Replica {
     /// [`ObjectStorageSettings`].
     request_buffer: Option<RequestBuffer>,
     segment_upload: SegmentUpload,
-    /// The commit group id (instance and sequence number) of this replica's latest segment list
-    /// update.
-    list_update_id: (u64, u64),
+    /// The id of this replica's latest segment list update. Its instance is the complement of the
+    /// replica's own, so that updates do not queue behind client commands.
+    list_update_id: CommitGroupId,
     /// Rewritten segments that are not yet in the segment list.
     pending_rewrite: Option<PendingRewrite>,
     /// The position after the last segment that this replica rewrote on its own.
@@ -251,7 +252,7 @@ impl Replica {
                 RequestBuffer::new(settings.instance, profile, object_settings.linger_ns)
             }),
             segment_upload: SegmentUpload::default(),
-            list_update_id: (!settings.instance, 0),
+            list_update_id: CommitGroupId { instance: !settings.instance, number: 0 },
             pending_rewrite: None,
             last_rewritten_end: None,
             obsolete_segments: ObsoleteSegments::default(),
@@ -568,11 +569,11 @@ impl Replica {
     pub fn newest_data_objects(&self) -> impl Iterator<Item = ObjectLocation> + use<> {
         let mut newest = BTreeMap::new();
         for (_, log) in self.applied.state().logs.iter() {
-            let chunks =
-                log.chunks_in_memory().filter(|chunk| chunk.next_offset() > log.start_offset());
+            let start = log.start_offset();
+            let chunks = log.chunks_in_memory().filter(|chunk| chunk.next_offset() > start);
             let live =
-                chunks.map(|it| packing::payload_pointers_from(it, it.seek(log.start_offset())));
-            for (pointer, _) in live.filter_map(Iterator::last) {
+                chunks.map(|chunk| packing::external_payloads_from(chunk, chunk.seek(start)));
+            for ExternalPayload { pointer, .. } in live.filter_map(Iterator::last) {
                 let number = newest.entry(pointer.instance).or_default();
                 *number = pointer.number.max(*number);
             }
@@ -778,7 +779,7 @@ impl Replica {
     fn next_timeout_ns(&self, now_ns: u64) -> Option<u64> {
         let action = match self.next_action(now_ns) {
             NextAction::Idle => None,
-            NextAction::Propose(at_ns) | NextAction::Forward(at_ns, _) => Some(at_ns),
+            NextAction::Propose { at_ns } | NextAction::Forward { at_ns, .. } => Some(at_ns),
         };
         let proposal = self.proposal.as_ref().and_then(Proposal::next_timeout_ns);
         let forward = self.local_requests.pending_forward().map(|pending| pending.deadline_ns);
@@ -937,8 +938,8 @@ impl Replica {
 
     fn propose_or_forward(&mut self, now_ns: u64) {
         match self.next_action(now_ns) {
-            NextAction::Propose(at_ns) if at_ns <= now_ns => self.propose_entry(now_ns),
-            NextAction::Forward(at_ns, peer) if at_ns <= now_ns => self.forward(now_ns, peer),
+            NextAction::Propose { at_ns } if at_ns <= now_ns => self.propose_entry(now_ns),
+            NextAction::Forward { at_ns, peer } if at_ns <= now_ns => self.forward(now_ns, peer),
             _ => {}
         }
     }
@@ -965,15 +966,15 @@ impl Replica {
 
         let at_ns = |role| self.pacer.next_action_at_ns(role, round_trip_ns);
         match combiner.filter(|_| !self.pool.has_internal_commit_group()) {
-            Some(peer) => NextAction::Forward(at_ns(ProposerRole::Forwarder), peer),
+            Some(peer) => NextAction::Forward { at_ns: at_ns(ProposerRole::Forwarder), peer },
             None if !self.may_propose() => NextAction::Idle,
-            None if self.has_lost_position_race() => NextAction::Propose(now_ns),
+            None if self.has_lost_position_race() => NextAction::Propose { at_ns: now_ns },
             None => {
                 let earliest_ns = self
                     .request_buffer
                     .as_ref()
                     .map_or(0, |request_buffer| request_buffer.earliest_entry_at_ns(now_ns));
-                NextAction::Propose(at_ns(ProposerRole::Combiner).max(earliest_ns))
+                NextAction::Propose { at_ns: at_ns(ProposerRole::Combiner).max(earliest_ns) }
             }
         }
     }

@@ -34,7 +34,17 @@ use crate::state::log::LogSummary;
 const MAX_READ_BYTES: u64 = 4 * 1024 * 1024;
 
 /// An open segment, and a log's row in it.
-type OpenLog<T> = (SegmentReader<T>, LogInSegment);
+struct OpenLog<T> {
+    reader: SegmentReader<T>,
+    row: LogInSegment,
+}
+
+/// Where a scan of a log's sorted segments starts.
+struct ScanStart {
+    segment_index: usize,
+    /// The log's first live offset in that segment or a later one.
+    offset: Offset,
+}
 
 /// A snapshot of the list of sorted segments. A read holds a snapshot, and no file is deleted while
 /// a snapshot refers to it.
@@ -152,14 +162,14 @@ impl<F: Directory> SortedSegments<F> {
         sorted.open_without_wal(&*self.files)?.find_log(log.slot, log.id)
     }
 
-    /// Returns the index of the first segment in which the log's summary may satisfy `predicate`,
-    /// and the log's first live offset from there on. The predicate must also hold for all later
-    /// segments. A corrupt segment may satisfy it unless a later segment does not.
+    /// Finds the first segment in which the log's summary may satisfy `predicate`. The predicate
+    /// must also hold for all later segments. A corrupt segment is assumed to satisfy it, unless a
+    /// later segment does not.
     fn first_segment_matching(
         &self,
         log: &ColdLogId,
         predicate: impl Fn(&LogSummary) -> bool,
-    ) -> Result<(usize, Offset), ReadError> {
+    ) -> Result<ScanStart, ReadError> {
         let mut low = 0;
         let mut high = self.segments.len();
         let mut offset = log.start_offset;
@@ -178,7 +188,7 @@ impl<F: Directory> SortedSegments<F> {
                 _ => high = middle,
             }
         }
-        Ok((low, offset))
+        Ok(ScanStart { segment_index: low, offset })
     }
 
     /// Opens the next segment in `segments` that has a row of the log. Steps over corrupt segments
@@ -194,10 +204,10 @@ impl<F: Directory> SortedSegments<F> {
             let open = || -> Result<_, ReadError> {
                 let retained_wal = self.retained_wal.open(&*self.files, sorted)?;
                 let reader = sorted.open_with_wal(&*self.files, retained_wal)?;
-                Ok(reader.find_log(log.slot, log.id)?.map(|row| (reader, row)))
+                Ok(reader.find_log(log.slot, log.id)?.map(|row| OpenLog { reader, row }))
             };
             match open() {
-                Ok(Some((_, row))) if corruption.is_some() && row.first_offset > from => break,
+                Ok(Some(found)) if corruption.is_some() && found.row.first_offset > from => break,
                 Ok(Some(found)) => return Ok(Some(found)),
                 Ok(None) => corruption = None,
                 Err(error) if error.is_corruption() => _ = corruption.get_or_insert(error),
@@ -219,15 +229,18 @@ impl<F: Directory> SortedSegments<F> {
             Some(position) => {
                 self.segments.partition_point(|segment| segment.trailer.end_position <= position)
             }
-            None => self.first_segment_matching(log, |summary| summary.next_offset > from)?.0,
+            None => {
+                self.first_segment_matching(log, |summary| summary.next_offset > from)?
+                    .segment_index
+            }
         };
         let mut segments = self.segments[first..].iter();
-        while let Some((reader, log_in_segment)) = self.open_next(&mut segments, log, from)? {
+        while let Some(OpenLog { reader, row }) = self.open_next(&mut segments, log, from)? {
             let is_eager = self.retained_wal.requires_eager_read(&reader.sorted);
-            while from < log_in_segment.summary.next_offset && !budget.is_exhausted() {
+            while from < row.summary.next_offset && !budget.is_exhausted() {
                 let max_bytes = budget.remaining_bytes().min(MAX_READ_BYTES);
                 let initial_from = from;
-                for chunk in reader.read_stored_chunks(&log_in_segment, from, max_bytes)? {
+                for chunk in reader.read_stored_chunks(&row, from, max_bytes)? {
                     from = match chunk {
                         StoredChunk::InWal(payload) if !is_eager => {
                             let payload = reader.stored_payload(&payload)?;
@@ -241,8 +254,7 @@ impl<F: Directory> SortedSegments<F> {
                 }
             }
             if budget.is_exhausted() {
-                if (log_in_segment.first_offset..log_in_segment.summary.next_offset).contains(&from)
-                {
+                if (row.first_offset..row.summary.next_offset).contains(&from) {
                     self.bookmarks.put(log.id, from, reader.sorted.header.first_position);
                 }
                 break;
@@ -272,7 +284,7 @@ impl<F: Directory> ColdStorage for SortedSegments<F> {
         log: &ColdLogId,
         threshold: SearchThreshold,
     ) -> Result<Option<PayloadMatch>, SearchError> {
-        let (first, mut from) = self
+        let ScanStart { segment_index: first, offset: mut from } = self
             .first_segment_matching(log, |summary| {
                 summary.next_offset > log.start_offset
                     && threshold.is_reached(summary.end_bytes, summary.max_time_ms)
@@ -282,7 +294,7 @@ impl<F: Directory> ColdStorage for SortedSegments<F> {
         loop {
             let failed = |error| SearchError { error, searched_to: from };
             let next = self.open_next(&mut segments, log, from).map_err(failed)?;
-            let Some((reader, row)) = next else { return Ok(None) };
+            let Some(OpenLog { reader, row }) = next else { return Ok(None) };
             if row.summary.next_offset > from
                 && let Some(found) = reader.search(&row, from, threshold).map_err(failed)?
             {
@@ -293,11 +305,11 @@ impl<F: Directory> ColdStorage for SortedSegments<F> {
     }
 
     fn max_time_ms(&self, log: &ColdLogId) -> Result<u64, ReadError> {
-        let (first, mut from) =
+        let ScanStart { segment_index: first, offset: mut from } =
             self.first_segment_matching(log, |summary| summary.next_offset > log.start_offset)?;
         let mut segments = self.segments[first..].iter();
         let mut max_time_ms = 0;
-        while let Some((reader, row)) = self.open_next(&mut segments, log, from)? {
+        while let Some(OpenLog { reader, row }) = self.open_next(&mut segments, log, from)? {
             max_time_ms = max_time_ms.max(reader.max_time_ms(&row, from)?);
             from = from.max(row.summary.next_offset);
         }

@@ -32,7 +32,7 @@ use compacted_prefix::CompactedPrefix;
 use instances::InstanceProgressTable;
 use log::LogId;
 use logs::LogTable;
-use producers::{LogProducer, ProducerState};
+use producers::{LogProducer, ProducerKey, ProducerState};
 use shares::SharePartition;
 use snapshot_map::SnapshotMap;
 use topics::TopicIndexes;
@@ -52,11 +52,11 @@ pub(crate) struct State {
     /// Committed offsets, keyed by [`offset_key`].
     pub(crate) committed_offsets: SnapshotMap<Box<[u8]>, StoredOffset>,
     pub(crate) registers: SnapshotMap<Box<str>, Register>,
-    pub(crate) producers: SnapshotMap<(LogId, u64), ProducerState>,
+    pub(crate) producers: SnapshotMap<ProducerKey, ProducerState>,
     /// `None` if the next sorted segment must contain all producers.
     pub(crate) changed_producers: Option<ChangedProducers>,
     /// The keys of `producers`, ordered by the second of their last append.
-    producers_by_age: BTreeSet<(u64, (LogId, u64))>,
+    producers_by_age: BTreeSet<(u64, ProducerKey)>,
     /// The compacted prefix of each log that has one. Invariant: the log that holds the prefix
     /// exists.
     pub(crate) compacted_prefixes: SnapshotMap<LogId, CompactedPrefix>,
@@ -222,8 +222,9 @@ impl State {
         };
 
         let existing = slot.and_then(|slot| self.logs.get_by_slot(slot));
-        let producer_state =
-            existing.and_then(|(_, log)| self.producers.get(&(log.id, producer.id)));
+        let producer_state = existing.and_then(|(_, log)| {
+            self.producers.get(&ProducerKey { log_id: log.id, producer_id: producer.id })
+        });
         let rejection = producer_state
             .and_then(|producer_state| producer_state.check_sequence(producer, count));
         // Even an append outside a transaction is rejected if its producer has a transactional id.
@@ -246,10 +247,10 @@ impl State {
             return Outcome::OffsetsExhausted;
         };
         if let Some((_, log)) = self.logs.get_by_slot(slot) {
-            let id = log.id;
+            let key = ProducerKey { log_id: log.id, producer_id: producer.id };
             let time_ms = self.time_ms;
-            self.logs.track_conditional_append(id, offset, payload);
-            self.update_producer((id, producer.id), |producer_state| {
+            self.logs.track_conditional_append(key.log_id, offset, payload);
+            self.update_producer(key, |producer_state| {
                 producer_state.track_append(producer, count, offset, time_ms);
             });
         }
@@ -362,7 +363,7 @@ impl State {
         self.remove_log_from_transactions(slot);
         self.logs.delete_log(&[name, ABORTED_INDEX_SUFFIX].concat(), self.flushing_epoch());
         self.logs.delete_log(name, self.flushing_epoch());
-        let producer_keys = self.producers.range((id, 0)..=(id, u64::MAX)).map(|(key, _)| *key);
+        let producer_keys = self.producers.range(ProducerKey::all_of_log(id)).map(|(key, _)| *key);
         for key in producer_keys.collect::<Vec<_>>() {
             self.remove_producer(key);
         }
@@ -433,11 +434,12 @@ impl State {
         slot: u32,
         log_id: LogId,
     ) -> impl Iterator<Item = LogProducer> {
-        let entries = self.producers.range((log_id, 0)..=(log_id, u64::MAX));
-        entries.map(move |((_, id), producer_state)| {
-            let open = self.transactional_id(*id).and_then(|id| self.transaction(id));
-            let transaction_start_offset = open.and_then(|open| Some(open.logs.get(&slot)?.1));
-            let producer = ProducerEpoch { id: *id, epoch: producer_state.epoch };
+        let entries = self.producers.range(ProducerKey::all_of_log(log_id));
+        entries.map(move |(key, producer_state)| {
+            let open = self.transactional_id(key.producer_id).and_then(|id| self.transaction(id));
+            let transaction_start_offset =
+                open.and_then(|open| Some(open.logs.get(&slot)?.first_offset));
+            let producer = ProducerEpoch { id: key.producer_id, epoch: producer_state.epoch };
             let last_sequence = producer_state.last_sequence();
             LogProducer {
                 producer,

@@ -27,7 +27,7 @@ use crate::identity::JournalId;
 use crate::offset::{Offset, Position};
 use crate::predecessor::JournalEnd;
 use crate::replica::segments::ListedSegment;
-use crate::sorted::file::SortedSegment;
+use crate::sorted::file::{NamedRow, SortedSegment};
 use crate::sorted::merging::{SegmentMerge, log_start_lookup};
 use crate::state::State;
 use crate::system;
@@ -469,8 +469,8 @@ fn live_bytes(storage: &Storage, sorted: &SortedSegment, state: &State) -> Resul
     let (reader, starts, mut live_bytes) =
         (sorted.open_without_wal(storage)?, log_start_lookup(state), 0);
     for block in 0..sorted.trailer.block_count() {
-        for (_, slot, log) in reader.read_rows(block)? {
-            let start = starts(slot, log.summary.id).map_or(Offset::MAX, |(start, _)| start);
+        for NamedRow { slot, log, .. } in reader.read_rows(block)? {
+            let start = starts(slot, log.summary.id).map_or(Offset::MAX, |start| start.offset);
             live_bytes += reader.live_bytes(&log, start)?;
         }
     }

@@ -12,6 +12,7 @@ use crate::command::share::{ShareAction, ShareCommand};
 use crate::command::{Command, PayloadRef, TransactionParticipant};
 use crate::offset::{Offset, Position};
 use crate::replica::format::CommitGroup;
+use crate::sorted::file::NamedRow;
 
 /// One line of a [`dump`].
 #[derive(Debug)]
@@ -90,8 +91,8 @@ pub fn dump(
         let reader = sorted.open_without_wal(storage)?;
         for block in 0..sorted.trailer.block_count() {
             match reader.read_rows(block) {
-                Ok(rows) => rows.iter().filter(|(.., log)| log.chunk_count > 0).try_for_each(
-                    |(name, _, log)| {
+                Ok(rows) => rows.iter().filter(|row| row.log.chunk_count > 0).try_for_each(
+                    |NamedRow { name, log, .. }| {
                         let offsets = log.first_offset..log.summary.next_offset;
                         visit(DumpItem::Log {
                             log: topics.name_log(name),

@@ -26,7 +26,7 @@ use crate::identity::JournalId;
 use crate::offset::{Offset, Position};
 use crate::predecessor::{JournalEnd, Predecessor};
 use crate::replica::format::{encode_empty_entry, entry_checksum};
-use crate::replica::packing::{MAX_OBJECT_RANGES, payload_pointers};
+use crate::replica::packing::{MAX_OBJECT_RANGES, external_payloads};
 use crate::replica::segments::{
     DataObjectRange, ListedSegment, SEGMENT_LIST_REGISTER, SegmentList,
 };
@@ -318,10 +318,8 @@ impl<'a> Output<'a> {
                 logs.insert(slot, summary);
                 remaining_bytes = remaining_bytes.saturating_sub(chunk.frames().len() as u64);
                 if is_shared {
-                    objects.extend(
-                        payload_pointers(&chunk)
-                            .map(|(pointer, _)| (pointer.instance, pointer.number)),
-                    );
+                    objects
+                        .extend(external_payloads(&chunk).map(|payload| payload.pointer.object()));
                 }
                 return Ok(None);
             }

@@ -13,10 +13,11 @@ use super::walk::{Depth, Item, Selection};
 use super::{AdminError, Progress, Result, io_error};
 use crate::chunk::Chunk;
 use crate::files::names::{sorted_segment_name, wal_segment_name};
+use crate::objects::ExternalPayload;
 use crate::objects::location::ObjectLocation;
 use crate::offset::Offset;
 use crate::predecessor::JournalEnd;
-use crate::replica::packing::payload_pointers;
+use crate::replica::packing::external_payloads;
 use crate::replica::segments::ListedSegment;
 
 /// The register that holds the position at which the last repair began.
@@ -91,9 +92,11 @@ impl Assessment {
                     offsets.start < first || self.findings.overlaps_hole(summary.id, &offsets)
                 }
                 // Garbage collection would delete a payload whose deletion is lost.
-                Item::Chunk(_, chunk) => payload_pointers(&chunk).any(|(pointer, _)| {
-                    !data_objects.iter().any(|it| it.contains(pointer.instance, pointer.number))
-                }),
+                Item::Chunk(_, chunk) => {
+                    external_payloads(&chunk).any(|ExternalPayload { pointer, .. }| {
+                        !data_objects.iter().any(|it| it.contains(pointer.instance, pointer.number))
+                    })
+                }
                 Item::Damage(..) => return Err(AdminError::Unstable),
             };
             Ok(())

@@ -27,7 +27,7 @@ use crate::state::State;
 use crate::state::committed_offsets::{StoredOffset, split_offset_key};
 use crate::state::compacted_prefix::CompactedPrefix;
 use crate::state::log::{Log, LogId};
-use crate::state::producers::ProducerState;
+use crate::state::producers::{ProducerKey, ProducerState};
 
 /// The problem with an anchor or a segment that no snapshot follows.
 pub(super) const INTERRUPTED: &str = "was left by an interrupted copy or repair";
@@ -481,7 +481,7 @@ impl<'a> Replay<'a> {
         let committed = |key: &[u8]| (key.into(), self.state.committed_offsets.get(key).cloned());
         Some(DoubtfulEnd {
             is_interrupted: self.interrupted.get(id) == Some(&(open.producer, open.number)),
-            logs: open.logs.values().map(|(log, _)| *log).collect(),
+            logs: open.logs.values().map(|written| written.log_id).collect(),
             replaced_offsets: open.staged.keys().map(|key| committed(key)).collect(),
         })
     }
@@ -575,10 +575,10 @@ impl<'a> Replay<'a> {
 
     /// Gives an unknown producer the state in which its append is next in sequence, since a lost entry
     /// may have held the one before. Returns the key of that state.
-    fn assume_earlier_append(&mut self, append: &Append<'_>) -> Option<(LogId, u64)> {
+    fn assume_earlier_append(&mut self, append: &Append<'_>) -> Option<ProducerKey> {
         let (producer, log) = (append.producer?, self.state.logs.get(append.log)?);
-        let key =
-            Some((log.id, producer.id)).filter(|key| self.state.producers.get(key).is_none())?;
+        let key = Some(ProducerKey { log_id: log.id, producer_id: producer.id })
+            .filter(|key| self.state.producers.get(key).is_none())?;
         let first_sequence = producer.first_sequence.checked_sub(1)? % SEQUENCE_MODULUS;
         let sequence = ProducerSequence { first_sequence, ..producer };
         let mut assumed = ProducerState::default();
@@ -739,7 +739,7 @@ impl<'a> Replay<'a> {
     }
 
     fn forget_producers(&mut self, id: LogId) {
-        let producers = self.state.producers.range((id, 0)..=(id, u64::MAX));
+        let producers = self.state.producers.range(ProducerKey::all_of_log(id));
         for key in producers.map(|(key, _)| *key).collect::<Vec<_>>() {
             self.state.remove_producer(key);
         }
@@ -848,7 +848,7 @@ impl<'a> Replay<'a> {
     fn forget_undecided_transactions(&mut self) {
         for (id, identity) in std::mem::take(&mut self.interrupted) {
             let Some(open) = self.state.transactions.get(&*id) else { continue };
-            let logs: Vec<_> = open.logs.values().map(|(log, _)| *log).collect();
+            let logs: Vec<_> = open.logs.values().map(|written| written.log_id).collect();
             let may_have_ended = self.findings.has_unknown_losses
                 || logs.iter().any(|log| self.findings.holes.contains_key(log));
             if (open.producer, open.number) == identity && may_have_ended {

@@ -270,7 +270,7 @@ impl Assessment {
                 self.findings.undecided_logs.insert(log.id);
             }
             let prefix = state.compacted_prefix(log.id);
-            if prefix.is_some_and(|(_, _, prefix)| prefix.next_offset() < log.start_offset()) {
+            if prefix.is_some_and(|prefix| prefix.log.next_offset() < log.start_offset()) {
                 truncations.push((name.to_owned(), log.start_offset()));
             }
         }
@@ -296,7 +296,7 @@ impl Assessment {
                 continue;
             };
             let (id, end) = (log.id, new.next_offset());
-            let old = state.compacted_prefix(id).map_or(0, |(_, _, old)| lost_before(old, end));
+            let old = state.compacted_prefix(id).map_or(0, |old| lost_before(old.log, end));
             if lost_before(new, end) >= old + lost_before(log, end) {
                 continue;
             }
@@ -383,7 +383,7 @@ impl Assessment {
             for (producer, data) in scan.undecided.into_iter().chain(scan.open) {
                 let open_from = open.get(&producer).and_then(|logs| logs.get(&slot));
                 for offsets in data {
-                    if open_from.is_none_or(|(_, first_offset)| offsets.start < *first_offset) {
+                    if open_from.is_none_or(|written| offsets.start < written.first_offset) {
                         findings.add_hole(scan.log, offsets);
                     }
                 }

@@ -20,7 +20,7 @@ use crate::offset::{MAX_OFFSET, Position};
 use crate::predecessor::JournalEnd;
 use crate::replica::format::{CommitGroup, FormatError, decode_entry, entry_checksum};
 use crate::replica::segments::{DataObjectRange, SEGMENT_LIST_REGISTER, SegmentList};
-use crate::sorted::file::SortedSegment;
+use crate::sorted::file::{NamedRow, SortedSegment};
 use crate::state::State;
 use crate::state::compacted_prefix::CompactedPrefix;
 use crate::state::snapshot_map::SnapshotMap;
@@ -847,7 +847,7 @@ impl<'a> Catalog<'a> {
                     _ if number >= sorted.trailer.block_count()
                         && self.open_ended.contains(&segment_id(sorted)) => {}
                     Ok(rows) => {
-                        for (name, slot, log) in rows {
+                        for NamedRow { name, slot, log } in rows {
                             state.logs.restore(slot, &name, log.summary);
                         }
                         break;

@@ -10,14 +10,15 @@ use super::storage::{Storage, StorageFile, segment_location};
 use super::view::{Part, Source, View, segment_id};
 use super::{Damage, Result};
 use crate::chunk::Chunk;
+use crate::chunk::frames::FramedPayload;
 use crate::errors::ReadError;
 use crate::files::open_error::OpenError;
 use crate::files::{Directory, ReadFile};
 use crate::objects::location::ObjectLocation;
-use crate::objects::{PayloadPointer, read_payloads};
+use crate::objects::{ExternalPayload, read_payloads};
 use crate::offset::Offset;
-use crate::replica::packing::payload_pointers;
-use crate::sorted::file::{LogInSegment, SegmentReader, SortedSegment};
+use crate::replica::packing::external_payloads;
+use crate::sorted::file::{LogInSegment, NamedRow, SegmentReader, SortedSegment};
 use crate::sorted::format::{SLOTS_PER_BLOCK, StoredChunk};
 use crate::state::State;
 use crate::state::log::LogSummary;
@@ -244,7 +245,7 @@ impl PartReader<'_> {
         Ok(match self {
             Self::Stored(reader, _) => {
                 let rows = reader.read_rows(block)?.into_iter();
-                rows.map(|(name, slot, log)| Row {
+                rows.map(|NamedRow { name, slot, log }| Row {
                     name,
                     slot,
                     first_offset: log.first_offset,
@@ -355,7 +356,7 @@ struct ItemQueue<'a> {
     /// The size of the payloads in `items`.
     size_bytes: u64,
     /// The pointers in `items`, each with the size of its payload.
-    pointers: Vec<(PayloadPointer, u32)>,
+    pointers: Vec<ExternalPayload>,
     missing_objects: BTreeSet<ObjectLocation>,
 }
 
@@ -400,7 +401,7 @@ impl<'a> ItemQueue<'a> {
         }
         let has_pointers = self.depth >= Depth::Payloads
             && matches!(self.storage, Storage::Bucket(_))
-            && payload_pointers(&chunk).next().is_some();
+            && external_payloads(&chunk).next().is_some();
         if !has_pointers && chunk.first_offset() >= offsets.start {
             return self.push(index, Item::Chunk(slot, chunk));
         }
@@ -417,7 +418,7 @@ impl<'a> ItemQueue<'a> {
             }
             let piece = chunk.copy_to_chunk(from, to);
             if has_pointers {
-                self.pointers.extend(payload_pointers(&piece));
+                self.pointers.extend(external_payloads(&piece));
             }
             self.push(index, Item::Chunk(slot, piece))?;
             from = to;
@@ -436,7 +437,7 @@ impl<'a> ItemQueue<'a> {
             };
             let mut open = Chunk::new(chunk.first_offset(), chunk.log_byte_range().start);
             let mut payloads = chunk.payloads(&chunk.start_cursor(), &chunk.end_cursor());
-            while let Some((payload, object_size)) = payloads.next_with_object_size() {
+            while let Some(FramedPayload { payload, object_size }) = payloads.next_framed() {
                 let external = object_size.and_then(|_| fetched.next());
                 let bytes = match &external {
                     None => Some(payload.bytes),
@@ -481,7 +482,7 @@ impl<'a> ItemQueue<'a> {
         // After an error, the halves are read separately until the failing pointers are isolated.
         let mut pending = vec![&pointers[..]];
         while let Some(pointers) = pending.pop() {
-            let (location, count) = (pointers[0].0.object_location(), payloads.len());
+            let (location, count) = (pointers[0].pointer.object_location(), payloads.len());
             let result = if self.missing_objects.contains(&location) {
                 Err(ReadError::Io {
                     file: location.object_key(),

@@ -25,6 +25,14 @@ pub struct Payload<'a> {
     pub bytes: &'a [u8],
 }
 
+/// A payload as its frame holds it, which may be as a reference.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FramedPayload<'a> {
+    pub(crate) payload: Payload<'a>,
+    /// The payload's size, if it is stored elsewhere. `payload.bytes` is then its encoded location.
+    pub(crate) object_size: Option<u32>,
+}
+
 pub(super) struct Frame<'a> {
     pub(super) count: u32,
     pub(super) time_ms: u64,
@@ -67,7 +75,8 @@ pub(super) fn put_long_frame_header(
     inline_bytes: usize,
     object_size: Option<u32>,
     count: u32,
-    times_ms: [u64; 2],
+    previous_time_ms: u64,
+    time_ms: u64,
     frames: &mut Vec<u8>,
 ) {
     put_varint((inline_bytes as u64) << 1 | u64::from(LONG_FRAME_FLAG), frames);
@@ -76,7 +85,7 @@ pub(super) fn put_long_frame_header(
         put_varint(size_bytes.into(), frames);
     }
     put_varint(count.into(), frames);
-    put_timestamp_delta(times_ms[0], times_ms[1], frames);
+    put_timestamp_delta(previous_time_ms, time_ms, frames);
 }
 
 /// An owned copy of a range of frames.
@@ -111,7 +120,8 @@ impl OwnedFrames {
             payload.len(),
             None,
             count,
-            [self.last_time_ms, time_ms],
+            self.last_time_ms,
+            time_ms,
             &mut self.bytes,
         );
         self.bytes.extend_from_slice(payload);
@@ -138,15 +148,16 @@ impl OwnedFrames {
     /// Removes all payloads at or after offset `end`, and frees their memory.
     pub(crate) fn truncate_from(&mut self, end: Offset) {
         let mut payloads = self.payloads();
-        let mut retained = (self.first_offset, self.bytes.len());
+        let mut next_offset = self.first_offset;
+        let mut removed_bytes = self.bytes.len();
         while let Some(payload) = payloads.next()
             && payload.offset + u64::from(payload.count) <= end
         {
-            retained = (payloads.offset, payloads.frames.0.len());
+            next_offset = payloads.offset;
+            removed_bytes = payloads.frames.remaining().len();
         }
-        let (next_offset, rest_bytes) = retained;
         self.next_offset = next_offset;
-        self.bytes.truncate(self.bytes.len() - rest_bytes);
+        self.bytes.truncate(self.bytes.len() - removed_bytes);
         self.bytes.shrink_to_fit();
     }
 }
@@ -163,21 +174,23 @@ impl<'a> Iterator for ChunkPayloadIter<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<Payload<'a>> {
-        self.next_with_object_size().map(|(payload, _)| payload)
+        self.next_framed().map(|framed| framed.payload)
     }
 }
 
 impl<'a> ChunkPayloadIter<'a> {
-    /// Returns the next payload. For a payload in a data object, the bytes are its encoded location
-    /// and the second value is its size.
+    /// Like [`next`](Iterator::next), but also tells a reference from a payload.
     #[inline]
-    pub(crate) fn next_with_object_size(&mut self) -> Option<(Payload<'a>, Option<u32>)> {
+    pub(crate) fn next_framed(&mut self) -> Option<FramedPayload<'a>> {
         let frame = read_frame(&mut self.frames, self.time_ms)?;
         let Frame { count, time_ms, object_size, payload } = frame;
         let offset = self.offset;
         self.offset = offset.checked_add(count.into())?;
         self.time_ms = time_ms;
-        Some((Payload { offset, count, time_ms, bytes: payload }, object_size))
+        Some(FramedPayload {
+            payload: Payload { offset, count, time_ms, bytes: payload },
+            object_size,
+        })
     }
 }
 

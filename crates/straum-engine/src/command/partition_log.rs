@@ -35,19 +35,25 @@ pub fn partition_log(topic_id: u128, partition: u32) -> String {
 /// Parses a name produced by [`partition_log`]. Returns `None` for any other name, including those
 /// of hidden logs.
 pub fn split_partition_log(log: &str) -> Option<(u128, u32)> {
-    let (partition, hidden) = parse_partition_log_name(log)?;
-    hidden.is_empty().then_some(partition)
+    let name = parse_partition_log_name(log)?;
+    (!name.is_hidden).then_some((name.topic_id, name.partition))
 }
 
 /// Returns the topic id and partition that own a log, which may be the partition's main log or a
 /// hidden log.
 #[inline]
 pub(crate) fn owning_partition(log: &str) -> Option<(u128, u32)> {
-    parse_partition_log_name(log).map(|(partition, _)| partition)
+    parse_partition_log_name(log).map(|name| (name.topic_id, name.partition))
+}
+
+struct PartitionLogName {
+    topic_id: u128,
+    partition: u32,
+    is_hidden: bool,
 }
 
 #[inline]
-fn parse_partition_log_name(log: &str) -> Option<((u128, u32), &[u8])> {
+fn parse_partition_log_name(log: &str) -> Option<PartitionLogName> {
     let (id, rest) = log.as_bytes().strip_prefix(b"\0")?.split_first_chunk::<ID_DIGITS>()?;
     let (number, hidden) =
         rest.split_at(rest.iter().position(|byte| *byte == 0).unwrap_or(rest.len()));
@@ -63,7 +69,7 @@ fn parse_partition_log_name(log: &str) -> Option<((u128, u32), &[u8])> {
     let partition = number
         .iter()
         .try_fold(0_u32, |sum, byte| sum.checked_mul(10)?.checked_add(digit(byte, 10)?.into()))?;
-    Some(((id, partition), hidden))
+    Some(PartitionLogName { topic_id: id, partition, is_hidden: !hidden.is_empty() })
 }
 
 #[cfg(test)]

@@ -172,7 +172,9 @@ impl Transition {
 
 /// Ascending, disjoint and non-empty offset ranges, each with a transition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ShareRanges<'a>(&'a [u8]);
+pub struct ShareRanges<'a> {
+    encoded: &'a [u8],
+}
 
 impl<'a> ShareRanges<'a> {
     /// Encodes ranges into `buffer`, replacing its contents.
@@ -189,16 +191,17 @@ impl<'a> ShareRanges<'a> {
             }
             previous_end = *end;
         }
-        Self(buffer)
+        Self { encoded: buffer }
     }
 
     fn decode(bytes: &'a [u8]) -> Option<Self> {
         let mut reader = ByteReader(bytes);
         let mut end = 0;
         while !reader.is_empty() {
-            end = read_range(&mut reader, end)?.0.end;
+            let (range, _) = read_range(&mut reader, end)?;
+            end = range.end;
         }
-        Some(Self(bytes))
+        Some(Self { encoded: bytes })
     }
 
     pub(super) fn are_only_acquisitions(self) -> bool {
@@ -206,7 +209,7 @@ impl<'a> ShareRanges<'a> {
     }
 
     pub(crate) fn iter(self) -> impl Iterator<Item = (Range<Offset>, Transition)> {
-        let mut reader = ByteReader(self.0);
+        let mut reader = ByteReader(self.encoded);
         let mut end = 0;
         iter::from_fn(move || read_range(&mut reader, end).inspect(|(range, _)| end = range.end))
     }
@@ -239,7 +242,7 @@ pub(super) fn encode(command: &ShareCommand<'_>, out: &mut Vec<u8>) {
             put_varint(budget, out);
             put_bytes(member.as_bytes(), out);
             put_varint(session, out);
-            put_bytes(ranges.0, out);
+            put_bytes(ranges.encoded, out);
         }
         ShareAction::Release { locks, rules } => {
             let (kind, number) = match locks {
@@ -252,7 +255,7 @@ pub(super) fn encode(command: &ShareCommand<'_>, out: &mut Vec<u8>) {
         }
         ShareAction::Archive { ranges, dead_letters } => {
             start(ARCHIVE, out);
-            put_bytes(ranges.0, out);
+            put_bytes(ranges.encoded, out);
             put_varint(dead_letters.map_or(0, |letters| letters.count.into()), out);
             if let Some(DeadLetters { log, payload, .. }) = dead_letters {
                 put_bytes(log.as_bytes(), out);
@@ -322,7 +325,7 @@ fn read_rules(reader: &mut ByteReader<'_>) -> Option<DeliveryRules> {
 pub(super) fn sample_actions() -> [ShareAction<'static>; 7] {
     let rules =
         DeliveryRules { delivery_limit: 5, has_dead_letter_queue: true, max_in_flight: 300 };
-    let ranges = ShareRanges(&[5, 1, 0, 0, 2, 7]);
+    let ranges = ShareRanges { encoded: &[5, 1, 0, 0, 2, 7] };
     let dead_letters = Some(DeadLetters { log: "d", payload: b"p", count: 2 });
     [
         ShareAction::Seek { offset: 300, if_absent: true },

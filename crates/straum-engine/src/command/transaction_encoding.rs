@@ -92,9 +92,9 @@ pub(super) fn encode(command: &Command<'_>, out: &mut Vec<u8>) {
         }
         Command::AddToTransaction { issuer, participant } => {
             put_kind_and_producer(ADD_TO_TRANSACTION, issuer, out);
-            let (is_group, name) = participant.kind_and_name();
+            let is_group = matches!(participant, TransactionParticipant::Group(_));
             out.push(is_group.into());
-            put_bytes(name.as_bytes(), out);
+            put_bytes(participant.name().as_bytes(), out);
         }
         Command::StageOffset { issuer, group, log, offset, metadata } => {
             put_kind_and_producer(STAGE_OFFSET, issuer, out);

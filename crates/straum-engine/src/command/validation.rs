@@ -83,7 +83,7 @@ pub(crate) fn validate_command(command: &Command<'_>) -> Result<(), Rejection> {
         }
         Command::AddToTransaction { issuer, participant } => {
             check_name("transactional id", issuer.transactional_id)?;
-            check_name("name", participant.kind_and_name().1)
+            check_name("name", participant.name())
         }
         Command::StageOffset { issuer, group, log, metadata, .. } => {
             check_name("transactional id", issuer.transactional_id)?;

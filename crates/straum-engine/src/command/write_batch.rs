@@ -24,6 +24,13 @@ pub struct Condition {
     pub version: RegisterVersion,
 }
 
+/// The payload of an append that a [`WriteBatch`] holds by reference instead of encoding it.
+#[derive(Clone, Debug)]
+struct HeldPayload {
+    command_index: usize,
+    bytes: Bytes,
+}
+
 /// Commands that are applied atomically, and the conditions under which they are applied.
 ///
 /// The conditions are evaluated before the first command. If any fails, no command runs and every
@@ -39,8 +46,9 @@ pub struct WriteBatch {
     /// The encoded commands. An append whose payload is in `payloads` is encoded with an empty
     /// payload.
     encoded: Vec<u8>,
-    /// Payloads held by reference, each with the index of its command, in order.
-    payloads: Vec<(usize, Bytes)>,
+    /// Invariant: ordered by command index, and each index is below `len`.
+    payloads: Vec<HeldPayload>,
+    /// The number of commands, including those that violate a limit.
     len: usize,
     max_bytes: Option<usize>,
     has_register_commands: bool,
@@ -112,7 +120,7 @@ impl WriteBatch {
         if self.record_validation_result(validate_command(&complete_append)) {
             self.encoded.reserve(append.log.len() + APPEND_FIELDS_BYTES);
             put_command(&Command::Append(*append), &mut self.encoded);
-            self.payloads.push((self.len, payload));
+            self.payloads.push(HeldPayload { command_index: self.len, bytes: payload });
         }
         self.len += 1;
     }
@@ -137,7 +145,7 @@ impl WriteBatch {
 
     /// Returns the approximate size of the commands, in bytes.
     pub fn size_bytes(&self) -> usize {
-        self.encoded.len() + self.payloads.iter().map(|(_, payload)| payload.len()).sum::<usize>()
+        self.encoded.len() + self.payloads.iter().map(|held| held.bytes.len()).sum::<usize>()
     }
 
     /// Returns the number of commands.
@@ -193,10 +201,9 @@ impl WriteBatch {
         (0..self.len).map_while(move |index| {
             let mut command = read_command(&mut reader)?;
             if let Command::Append(append) = &mut command
-                && let Some((_, payload)) =
-                    payloads.next_if(|(command_index, _)| *command_index == index)
+                && let Some(held) = payloads.next_if(|held| held.command_index == index)
             {
-                append.payload = payload;
+                append.payload = &held.bytes;
             }
             Some(command)
         })
@@ -278,8 +285,8 @@ impl<'a> DecodedWriteBatch<'a> {
     /// Decodes a write batch, or returns `None` if the input does not start with a valid one.
     pub(crate) fn decode(reader: &mut ByteReader<'a>) -> Option<Self> {
         let mut write_batch = Self::default();
-        if let Some(rest) = reader.0.strip_prefix(&[CONDITIONS]) {
-            reader.0 = rest;
+        if reader.peek() == Some(CONDITIONS) {
+            reader.byte()?;
             for _ in 0..reader.varint().filter(|conditions| *conditions > 0)? {
                 let register = read_name(reader)?.into();
                 let version = reader.varint()?;
@@ -289,7 +296,7 @@ impl<'a> DecodedWriteBatch<'a> {
                 write_batch.commands.push(read_command(reader)?);
             }
         } else {
-            while reader.0.first().is_some_and(|kind| *kind != CONDITIONS) {
+            while reader.peek().is_some_and(|kind| kind != CONDITIONS) {
                 write_batch.commands.push(read_command(reader)?);
             }
         }

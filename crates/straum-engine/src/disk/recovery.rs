@@ -107,11 +107,24 @@ pub(crate) fn recover<F: FileSystem>(
     })
 }
 
+/// What the name of a sorted segment's file says. Names sort by position, and then by generation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct SortedName {
+    first_position: Position,
+    generation: u32,
+}
+
+impl SortedName {
+    fn file_name(self) -> String {
+        sorted_segment_name(self.first_position, self.generation)
+    }
+}
+
 /// The directory's files, grouped by kind and sorted.
 #[derive(Debug, Default)]
 struct DirectoryListing {
     wal_segments: Vec<Position>,
-    sorted: Vec<(Position, u32)>,
+    sorted: Vec<SortedName>,
     unfinished: Vec<String>,
 }
 
@@ -121,8 +134,8 @@ impl DirectoryListing {
         for file in files.list_files().map_err(OpenError::from_dir_io_error)? {
             match FileKind::from_name(&file) {
                 FileKind::Wal(position) => listing.wal_segments.push(position),
-                FileKind::Sorted(position, generation) => {
-                    listing.sorted.push((position, generation));
+                FileKind::Sorted(first_position, generation) => {
+                    listing.sorted.push(SortedName { first_position, generation });
                 }
                 FileKind::Unfinished => listing.unfinished.push(file),
                 FileKind::Undo => return Err(OpenError::Incomplete),
@@ -169,15 +182,15 @@ impl<F: FileSystem> RecoveryPlan<F> {
     fn choose_sorted_segments(
         &mut self,
         files: &impl FileSystem,
-        names: &[(Position, u32)],
+        names: &[SortedName],
     ) -> Result<(), OpenError> {
         let mut remaining = names;
-        while let Some((first_position, _)) = remaining.first() {
+        while let Some(&SortedName { first_position, .. }) = remaining.first() {
             let candidate_count =
-                remaining.partition_point(|(position, _)| position == first_position);
+                remaining.partition_point(|name| name.first_position == first_position);
             let (candidates, after) = remaining.split_at(candidate_count);
             let expected = self.sorted.end_position().unwrap_or(0);
-            if expected != *first_position {
+            if expected != first_position {
                 return Err(missing_segment_error(expected));
             }
             let chosen = self.choose_generation(files, candidates, after)?;
@@ -187,11 +200,9 @@ impl<F: FileSystem> RecoveryPlan<F> {
 
             // A merged segment also replaces the later segments that it covers.
             let end = chosen.trailer.end_position;
-            let covered = after.partition_point(|(position, _)| *position < end);
+            let covered = after.partition_point(|name| name.first_position < end);
             let (covered, after) = after.split_at(covered);
-            let replaced = candidates.iter().chain(covered);
-            let names =
-                replaced.map(|(position, generation)| sorted_segment_name(*position, *generation));
+            let names = candidates.iter().chain(covered).map(|name| name.file_name());
             self.obsolete.extend(names.filter(|name| *name != chosen.name()));
             self.sorted.push(chosen);
             remaining = after;
@@ -203,16 +214,16 @@ impl<F: FileSystem> RecoveryPlan<F> {
     fn choose_generation(
         &mut self,
         files: &impl FileSystem,
-        candidates: &[(Position, u32)],
-        after: &[(Position, u32)],
+        candidates: &[SortedName],
+        after: &[SortedName],
     ) -> Result<SortedSegment, OpenError> {
         let mut first_error = None;
-        for (position, generation) in candidates.iter().rev() {
-            let name = sorted_segment_name(*position, *generation);
+        for candidate in candidates.iter().rev() {
+            let name = candidate.file_name();
             let result = self.read_sorted_segment(files, &name).and_then(|sorted| {
                 let end = sorted.trailer.end_position;
                 let replaces_others =
-                    candidates.len() > 1 || after.iter().any(|(other, _)| *other < end);
+                    candidates.len() > 1 || after.iter().any(|other| other.first_position < end);
                 if replaces_others && !sorted.open_without_wal(files)?.verify_checksum()? {
                     return Err(OpenError::corrupt(&name, 0));
                 }
@@ -403,12 +414,8 @@ impl<T: File> WalReplay<T> {
                 base_time_ms: first.created_at_ms,
                 previous_checksum: self.start.checksum,
             };
-            let segments = full_segments
-                .iter()
-                .map(|header| (header.first_position, u64::from(header.size_bytes)))
-                .collect();
             self.sort_job =
-                Some(SortJob::start(&mut self.state, header, segments, self.end, false));
+                Some(SortJob::start(&mut self.state, header, full_segments, self.end, false));
         }
 
         let segment = self.apply_segment(segment, name)?;

@@ -14,17 +14,16 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::sorting::install_segment;
+use super::sorting::{WrittenFile, install_segment};
 use crate::chunk::MAX_CHUNK_BYTES;
 use crate::command::Command;
 use crate::errors::ReadError;
 use crate::files::{File, FileSystem, ignore_not_found, is_out_of_space};
 use crate::offset::Offset;
-use crate::sorted::file::SortedSegment;
-use crate::sorted::format::SortedTrailer;
+use crate::sorted::file::{NamedRow, SortedSegment};
 use crate::sorted::inference::infer_dead_rows;
 use crate::sorted::merging::{SegmentMerge, log_start_lookup};
-use crate::sorted::writer::{ReadBackVerifier, SegmentWriter, temp_name};
+use crate::sorted::writer::{SegmentWriter, temp_name};
 use crate::state::State;
 
 /// The cost of scanning one row block, in bytes of work.
@@ -54,9 +53,8 @@ pub(crate) struct SegmentRewriter<T> {
     pass: RewritePass<T>,
     /// What the current pass has found out about each segment that it has scanned.
     scanned: Vec<ScannedSegment>,
-    /// By slot: a log's id and start offset, and its live bytes in the segment in which it starts.
-    /// Measuring them reads a chunk, so passes do that only once after each truncation.
-    measured_starts: HashMap<u32, ((u64, Offset), u64)>,
+    /// By slot. Measuring reads a chunk, so passes do that only once after each truncation.
+    measured_starts: HashMap<u32, MeasuredStart>,
     /// The current pass rewrites a segment once one in this many bytes is dead.
     dead_divisor: u64,
     /// The number of idle slices until the next pass, if the last one ran out of disk space.
@@ -78,6 +76,14 @@ enum RewritePass<T> {
         index: usize,
     },
     Rewrite(Box<RewriteJob<T>>),
+}
+
+/// The live bytes of a log in the segment in which it starts.
+#[derive(Clone, Copy, Debug)]
+struct MeasuredStart {
+    log_id: u64,
+    start_offset: Offset,
+    live_bytes: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -116,8 +122,12 @@ pub(crate) struct RewriteLimits {
     pub(crate) drops_snapshots: bool,
 }
 
-/// A range of segment indexes, and the segment that replaces them.
-type SegmentReplacement = (Range<usize>, SortedSegment);
+/// A new segment, and the indexes of the segments that it replaces.
+#[derive(Debug)]
+pub(crate) struct SegmentReplacement {
+    pub(crate) range: Range<usize>,
+    pub(crate) sorted: SortedSegment,
+}
 
 impl<T: File> SegmentRewriter<T> {
     /// Accounts for the garbage that a command will create, and returns whether there is any. Call
@@ -140,7 +150,7 @@ impl<T: File> SegmentRewriter<T> {
             _ => return false,
         };
         let Some(log) = state.logs.get(log_name) else { return false };
-        let prefix = state.compacted_prefix(log.id).map(|(_, _, prefix)| prefix);
+        let prefix = state.compacted_prefix(log.id).map(|prefix| prefix.log);
         let dead_bytes = prefix.into_iter().chain([log]).map(|log| {
             let start = log.start_offset();
             let next = log.next_offset();
@@ -175,7 +185,7 @@ impl<T: File> SegmentRewriter<T> {
     /// Returns whether the next slice may swap in a new file. If so, all commands must be durable
     /// first, because the file omits the payloads that they truncated.
     pub(crate) fn may_install_segment(&self) -> bool {
-        matches!(&self.pass, RewritePass::Rewrite(rewrite) if rewrite.verifier.is_some())
+        matches!(&self.pass, RewritePass::Rewrite(rewrite) if rewrite.written.is_some())
     }
 
     fn add_dead_bytes(&mut self, bytes: u64) {
@@ -279,34 +289,44 @@ impl<T: File> SegmentRewriter<T> {
         let index = self.scanned.len();
         let starts = log_start_lookup(state);
         let reader = segments[index].open_without_wal(files);
-        let mut cost_bytes = 0;
-        match reader.and_then(|reader| Ok((reader.read_rows(block)?, reader))) {
-            Ok((rows, reader)) => {
-                for (_, slot, log) in rows {
-                    let Some((start, _)) = starts(slot, log.summary.id) else { continue };
-                    let key = (log.summary.id, start);
-                    let starts_here = log.first_offset < start && start < log.summary.next_offset;
-                    segment.live_bytes += match self.measured_starts.get(&slot) {
-                        Some(&(measured, bytes)) if starts_here && measured == key => bytes,
-                        _ => match reader.live_bytes(&log, start) {
-                            Ok(bytes) if starts_here => {
-                                self.measured_starts.insert(slot, (key, bytes));
-                                cost_bytes += MAX_CHUNK_BYTES;
-                                bytes
-                            }
-                            // A rewrite would need the same chunk, and report the error.
-                            bytes => bytes.unwrap_or(log.size_bytes()),
-                        },
-                    };
-                }
-            }
+        let (rows, reader) = match reader.and_then(|reader| Ok((reader.read_rows(block)?, reader)))
+        {
+            Ok(read) => read,
             Err(error) => {
                 segment.is_unreadable = !error.is_corruption()
-                    || infer_dead_rows(files, segments, (index, block), &starts).is_none();
+                    || infer_dead_rows(files, segments, index, block, &starts).is_none();
                 if !std::mem::replace(&mut segment.has_corrupt_rows, true) {
                     self.read_errors.push(error);
                 }
+                return 0;
             }
+        };
+
+        let mut cost_bytes = 0;
+        for NamedRow { slot, log, .. } in rows {
+            let log_id = log.summary.id;
+            let Some(start) = starts(slot, log_id) else { continue };
+            let start_offset = start.offset;
+            let starts_here =
+                log.first_offset < start_offset && start_offset < log.summary.next_offset;
+            let measured = self.measured_starts.get(&slot).filter(|measured| {
+                starts_here && measured.log_id == log_id && measured.start_offset == start_offset
+            });
+            if let Some(measured) = measured {
+                segment.live_bytes += measured.live_bytes;
+                continue;
+            }
+            segment.live_bytes += match reader.live_bytes(&log, start_offset) {
+                Ok(live_bytes) if starts_here => {
+                    self.measured_starts
+                        .insert(slot, MeasuredStart { log_id, start_offset, live_bytes });
+                    cost_bytes += MAX_CHUNK_BYTES;
+                    live_bytes
+                }
+                Ok(live_bytes) => live_bytes,
+                // A rewrite would need the same chunk, and report the error.
+                Err(_) => log.size_bytes(),
+            };
         }
         cost_bytes
     }
@@ -333,7 +353,7 @@ impl<T: File> SegmentRewriter<T> {
                 // A run that was cut short continues with the new segment.
                 let index = run.start + usize::from(run.len() < MAX_RUN_SEGMENTS);
                 self.pass = RewritePass::Choose { index };
-                return Ok(Some((run, sorted)));
+                return Ok(Some(SegmentReplacement { range: run, sorted }));
             }
             Err(error) => error,
         };
@@ -429,7 +449,7 @@ struct RewriteJob<T> {
     run: Range<usize>,
     merge: SegmentMerge<T>,
     writer: Option<SegmentWriter<T>>,
-    verifier: Option<(ReadBackVerifier<T>, SortedTrailer)>,
+    written: Option<WrittenFile<T>>,
 }
 
 impl<T: File> RewriteJob<T> {
@@ -439,7 +459,7 @@ impl<T: File> RewriteJob<T> {
         segments: &[Arc<SortedSegment>],
     ) -> Result<Self, ReadError> {
         let merge = SegmentMerge::new(files, &segments[run.clone()])?;
-        Ok(Self { run, merge, writer: None, verifier: None })
+        Ok(Self { run, merge, writer: None, written: None })
     }
 
     fn temp_name(&self) -> String {
@@ -457,7 +477,7 @@ impl<T: File> RewriteJob<T> {
         let name = self.temp_name();
         let map_io_error = |error| ReadError::Io { file: name.clone(), error };
         let SegmentMerge { header, generation, .. } = self.merge;
-        if let Some((verifier, trailer)) = &mut self.verifier {
+        if let Some(WrittenFile { verifier, trailer }) = &mut self.written {
             let is_verified = verifier.verify_slice(slice_bytes).map_err(map_io_error)?;
             return Ok(is_verified.then_some(SortedSegment { header, trailer: *trailer }));
         }
@@ -469,7 +489,7 @@ impl<T: File> RewriteJob<T> {
         let first = self.run.start;
         let starts = log_start_lookup(state);
         let infer = &mut |source: usize, block, error| {
-            infer_dead_rows(files, segments, (first + source, block), &starts).ok_or(error)
+            infer_dead_rows(files, segments, first + source, block, &starts).ok_or(error)
         };
         let before_bytes = writer.buffered_bytes();
         let mut scanned_bytes = 0;
@@ -482,8 +502,8 @@ impl<T: File> RewriteJob<T> {
                 infer,
             )? {
                 writer.flush().map_err(&map_io_error)?;
-                self.verifier =
-                    Some((writer.start_verification().map_err(&map_io_error)?, trailer));
+                let verifier = writer.start_verification().map_err(&map_io_error)?;
+                self.written = Some(WrittenFile { verifier, trailer });
                 return Ok(None);
             }
         }

@@ -5,10 +5,10 @@
 
 use std::io;
 
+use super::wal_format::WalSegmentHeader;
 use super::wal_refs::WalRefReader;
 use crate::files::names::{sorted_segment_name, wal_segment_name};
 use crate::files::{File, FileSystem};
-use crate::offset::Position;
 use crate::predecessor::JournalEnd;
 use crate::sorted::file::SortedSegment;
 use crate::sorted::format::{SortedHeader, SortedTrailer};
@@ -20,18 +20,25 @@ use crate::state::changed_producers::ChangedProducers;
 /// The cost of writing a byte relative to reading one.
 const WRITE_TO_READ_COST_RATIO: usize = 4;
 
+/// A completely written sorted segment that is not live yet.
+#[derive(Debug)]
+pub(super) struct WrittenFile<T> {
+    pub(super) verifier: ReadBackVerifier<T>,
+    pub(super) trailer: SortedTrailer,
+}
+
 #[derive(Debug)]
 pub(crate) struct SortJob<T> {
     header: SortedHeader,
     state_writer: StateWriter,
-    /// The first position and size of each WAL segment that is being replaced.
-    segments: Vec<(Position, u64)>,
+    /// The WAL segments that are being replaced.
+    segments: Vec<WalSegmentHeader>,
     phase: SortPhase,
     /// The writer of the new file. `None` until the file has been created, and again once it is
     /// complete.
     writer: Option<SegmentWriter<T>>,
     /// The complete file, while it is being verified.
-    verifier: Option<(ReadBackVerifier<T>, SortedTrailer)>,
+    written: Option<WrittenFile<T>>,
     /// The number of WAL operations that write the segments being replaced.
     pub(crate) source_ops: u64,
     /// The number of WAL operations that must be durable before the file is swapped in. The file
@@ -67,17 +74,16 @@ impl<T: File> SortJob<T> {
     /// If there is a single segment and large payloads make up at least half of it, it is retained
     /// and they stay in it. With `use_incremental_producers`, the new segment either has a base or
     /// becomes one.
-    #[expect(clippy::cast_possible_truncation, reason = "a segment has at most 1 GiB")]
     pub(crate) fn start(
         state: &mut State,
         header: SortedHeader,
-        segments: Vec<(Position, u64)>,
+        segments: Vec<WalSegmentHeader>,
         end: JournalEnd,
         use_incremental_producers: bool,
     ) -> Self {
         let large_bytes = state.freeze();
         let retained_wal_bytes = match segments[..] {
-            [(_, size_bytes)] if should_retain_wal(large_bytes, size_bytes) => size_bytes as u32,
+            [only] if should_retain_wal(large_bytes, only.size_bytes.into()) => only.size_bytes,
             _ => 0,
         };
 
@@ -105,7 +111,7 @@ impl<T: File> SortJob<T> {
             segments,
             phase: SortPhase::Write,
             writer: None,
-            verifier: None,
+            written: None,
             source_ops: 0,
             required_ops: None,
         }
@@ -119,7 +125,7 @@ impl<T: File> SortJob<T> {
     /// Returns the names of the WAL segments that the new file makes obsolete.
     pub(crate) fn replaced_wal_names(&self) -> impl Iterator<Item = String> {
         let replaced = self.segments.iter().filter(|_| !self.retains_wal());
-        replaced.map(|(first, _)| wal_segment_name(*first))
+        replaced.map(|segment| wal_segment_name(segment.first_position))
     }
 
     /// Returns the number of WAL operations that must be complete before the next slice.
@@ -138,7 +144,7 @@ impl<T: File> SortJob<T> {
 
     /// Returns whether the file is completely written but not yet live.
     pub(crate) fn is_written(&self) -> bool {
-        self.verifier.is_some()
+        self.written.is_some()
     }
 
     /// Does about `slice_bytes` of work, and always makes progress.
@@ -158,8 +164,8 @@ impl<T: File> SortJob<T> {
             match &mut self.phase {
                 SortPhase::Verify => {
                     worked_bytes += slice_bytes / WRITE_TO_READ_COST_RATIO + 1;
-                    if let Some((verifier, _)) = &mut self.verifier
-                        && verifier.verify_slice(slice_bytes)?
+                    if let Some(written) = &mut self.written
+                        && written.verifier.verify_slice(slice_bytes)?
                     {
                         self.phase = SortPhase::Install;
                         break;
@@ -216,7 +222,8 @@ impl<T: File> SortJob<T> {
             return Err(error);
         }
         if let SortPhase::Flush(trailer) = &self.phase {
-            self.verifier = Some((writer.start_verification()?, *trailer));
+            self.written =
+                Some(WrittenFile { verifier: writer.start_verification()?, trailer: *trailer });
             self.phase = SortPhase::Verify;
         } else {
             self.writer = Some(writer);
@@ -226,10 +233,10 @@ impl<T: File> SortJob<T> {
 
     /// Makes the complete, verified file live.
     fn install(&mut self, files: &impl FileSystem) -> io::Result<Option<SortedSegment>> {
-        let Some((_, trailer)) = &self.verifier else { return Ok(None) };
-        let sorted = SortedSegment { header: self.header, trailer: *trailer };
+        let Some(written) = &self.written else { return Ok(None) };
+        let sorted = SortedSegment { header: self.header, trailer: written.trailer };
         install_segment(files, &sorted)?;
-        self.verifier = None;
+        self.written = None;
         self.phase = SortPhase::Release(0);
         Ok(Some(sorted))
     }

@@ -257,7 +257,10 @@ impl<F: FileSystem> DiskStorage<F> {
             self.roll_segment(state, size_bytes)
         });
         match &result {
-            Ok(()) => (self.space.full_reason, self.space.is_deletion_blocked) = (None, false),
+            Ok(()) => {
+                self.space.full_reason = None;
+                self.space.is_deletion_blocked = false;
+            }
             // If only an oversized write does not fit, the disk is not full.
             Err(Rejection::NoCapacity(reason)) if size_bytes == regular_bytes => {
                 self.mark_full(reason);

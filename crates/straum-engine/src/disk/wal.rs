@@ -50,10 +50,10 @@ pub(crate) struct Wal<F: FileSystem> {
     effects: Vec<u8>,
     /// The end of the journal at the last call of [`is_stored`](Self::is_stored).
     checked_position: Position,
-    /// The byte positions and checksums of the active segment's entries that the next call reads:
-    /// the last one that it has seen, and later ones at doubling distances. Restoring an older file
-    /// leaves a hole before the newest entry.
-    sampled_entries: Vec<(u64, u32)>,
+    /// The entries of the active segment that the next call of `is_stored` reads: the last entry
+    /// that it has seen, and later entries at doubling distances. Checking only the newest entry
+    /// would miss the hole that restoring an older file leaves before it.
+    sampled_entries: Vec<SampledEntry>,
     /// The write alignment of the active segment, or 1 if writes go through the page cache.
     block_bytes: usize,
     /// The next write: the `lead_bytes` that precede the entry in its first block, space for the
@@ -69,6 +69,13 @@ pub(crate) struct Wal<F: FileSystem> {
     /// The total number of operations queued so far.
     queued_ops: u64,
     writer: Arc<SharedWalWriter<F>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct SampledEntry {
+    /// The byte position in the active segment.
+    pos: u64,
+    checksum: u32,
 }
 
 /// The segment that entries are appended to.
@@ -193,6 +200,12 @@ impl ActiveSegment {
     pub(crate) fn size_bytes(&self) -> u64 {
         self.header.size_bytes.into()
     }
+
+    /// Returns the last entry, whose checksum is that of the journal's `end`.
+    fn last_entry(&self, end: JournalEnd) -> Option<SampledEntry> {
+        (!self.is_empty())
+            .then_some(SampledEntry { pos: self.last_entry_pos, checksum: end.checksum })
+    }
 }
 
 /// Stops all writes and closes the files, so that the journal can be reopened.
@@ -222,11 +235,7 @@ impl<F: FileSystem> Wal<F> {
             predecessor: Vec::new(),
             effects: Vec::new(),
             checked_position: end.position,
-            sampled_entries: active
-                .iter()
-                .filter(|active| !active.is_empty())
-                .map(|active| (active.last_entry_pos, end.checksum))
-                .collect(),
+            sampled_entries: active.iter().filter_map(|active| active.last_entry(end)).collect(),
             block_bytes: 1,
             commit_group,
             lead_bytes: 0,
@@ -287,10 +296,10 @@ impl<F: FileSystem> Wal<F> {
         file.read_at(0, &mut header)?;
         let mut is_stored =
             header == active.header.encode() && file.size_bytes()? == active.size_bytes();
-        let last = (!active.is_empty()).then_some((active.last_entry_pos, self.end.checksum));
-        for (pos, expected) in self.sampled_entries.iter().copied().chain(last) {
-            file.read_at(pos + 4, &mut checksum)?;
-            is_stored &= u32::from_le_bytes(checksum) == expected;
+        let last = active.last_entry(self.end);
+        for entry in self.sampled_entries.iter().copied().chain(last) {
+            file.read_at(entry.pos + ENTRY_CRC_POS as u64, &mut checksum)?;
+            is_stored &= u32::from_le_bytes(checksum) == entry.checksum;
         }
         self.sampled_entries = last.into_iter().collect();
         self.checked_position = self.end.position;
@@ -360,7 +369,7 @@ impl<F: FileSystem> Wal<F> {
         let checksum = write_entry_header(entry, &self.journal_id, position, time_ms);
         self.end = JournalEnd { position: position + 1, checksum };
         if (self.end.position - self.checked_position).is_power_of_two() {
-            self.sampled_entries.push((pos + self.lead_bytes as u64, checksum));
+            self.sampled_entries.push(SampledEntry { pos: pos + self.lead_bytes as u64, checksum });
         }
 
         self.predecessor.clear();

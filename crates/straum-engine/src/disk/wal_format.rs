@@ -116,7 +116,7 @@ pub(crate) fn read_entry<'a>(bytes: &'a [u8], journal_id: &JournalId) -> Option<
         time_ms,
         checksum: crc,
         predecessor,
-        commands: body.0,
+        commands: body.remaining(),
         size_bytes: end,
     };
     let is_intact = crc == entry_crc(journal_id, length, checksummed);

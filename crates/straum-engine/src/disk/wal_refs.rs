@@ -82,9 +82,15 @@ impl<F: Directory> WalRefReader<F> {
         };
         let counts = chunk.counts();
         let start_bytes = chunk.log_byte_range().start;
-        let frame = (counts.offsets, chunk.base_time_ms());
-        Chunk::from_single_payload(chunk.first_offset(), start_bytes, frame, counts.bytes, read)
-            .map(Some)
+        Chunk::from_single_payload(
+            chunk.first_offset(),
+            start_bytes,
+            counts.offsets,
+            chunk.base_time_ms(),
+            counts.bytes,
+            read,
+        )
+        .map(Some)
     }
 }
 

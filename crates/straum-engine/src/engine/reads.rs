@@ -14,7 +14,7 @@ use crate::files::FileSystem;
 use crate::offset::Offset;
 use crate::read::aborted::{AbortedIndexTrim, AbortedTransactionSearch};
 use crate::read::search::{LogSearch, SearchPlan, SearchTarget};
-use crate::read::{ColdLogId, ColdStorage, ReadPlan};
+use crate::read::{ColdLog, ColdLogId, ColdStorage, ReadPlan};
 use crate::state::committed_offsets::{CommittedOffset, offset_key, split_offset_key};
 use crate::state::compacted_prefix::CompactedPrefix;
 use crate::state::log::Log;
@@ -22,7 +22,7 @@ use crate::state::memory::{StateSize, TransactionGrowth};
 use crate::state::producers::LogProducer;
 use crate::state::shares::SharePartition;
 use crate::state::topics::StoredTopic;
-use crate::state::transactions::Transaction;
+use crate::state::transactions::{Participant, Transaction};
 
 /// The offsets and the size of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -153,11 +153,11 @@ impl<F: FileSystem> Engine<F> {
     ) -> Option<ReadPlan> {
         let (mut slot, mut log) = self.state.logs.find(log)?;
         if from < log.start_offset()
-            && let Some((_, prefix_slot, prefix)) = self.state.compacted_prefix(log.id)
-            && from < prefix.next_offset()
+            && let Some(prefix) = self.state.compacted_prefix(log.id)
+            && from < prefix.log.next_offset()
         {
-            slot = prefix_slot;
-            log = prefix;
+            slot = prefix.slot;
+            log = prefix.log;
         }
         if let Storage::Disk(disk) = &self.storage {
             disk.readers.record_read(slot, self.state.time_ms);
@@ -222,7 +222,7 @@ impl<F: FileSystem> Engine<F> {
         }
         let recent_from = index.first_offset_in_memory().max(index.start_offset());
         let cold = self.cold_storage().filter(|_| index.start_offset() < recent_from);
-        let cold = cold.map(|storage| (storage, index.cold_log_id(slot)));
+        let cold = cold.map(|storage| ColdLog { storage, id: index.cold_log_id(slot) });
         let recent = index.read(recent_from, &mut LogBudget::unlimited());
         Some(AbortedTransactionSearch { from, cold, recent, recent_from })
     }
@@ -259,7 +259,7 @@ impl<F: FileSystem> Engine<F> {
         let (slot, log) = self.state.logs.find(log)?;
         let in_log = self.search_log(slot, log, from, target);
         let prefix = self.state.compacted_prefix(log.id);
-        let in_prefix = prefix.map(|(_, slot, prefix)| self.search_log(slot, prefix, from, target));
+        let in_prefix = prefix.map(|prefix| self.search_log(prefix.slot, prefix.log, from, target));
         Some(SearchPlan { in_prefix, in_log, target })
     }
 
@@ -277,8 +277,8 @@ impl<F: FileSystem> Engine<F> {
         let first = log.first_offset_in_memory().max(start_offset);
         let may_match = threshold.is_reached(log.end_bytes(), log.max_time_ms());
         let cold = self.cold_storage().filter(|_| may_match && start_offset < first);
-        let cold =
-            cold.map(|storage| (storage, ColdLogId { start_offset, ..log.cold_log_id(slot) }));
+        let id = ColdLogId { start_offset, ..log.cold_log_id(slot) };
+        let cold = cold.map(|storage| ColdLog { storage, id });
         let recent = log.read(first, &mut LogBudget::unlimited());
         let bytes_before = log.bytes_before(first);
         let end_bytes = log.end_bytes();
@@ -305,8 +305,8 @@ impl<F: FileSystem> Engine<F> {
             high_watermark: log.high_watermark,
             last_stable_offset: self.state.logs.last_stable_offset(slot, log),
             next_offset: log.next_offset(),
-            size_bytes: log.size_bytes() + prefix.map_or(0, |(_, _, prefix)| prefix.size_bytes()),
-            appended_bytes: log.end_bytes() + prefix.map_or(0, |(_, _, prefix)| prefix.end_bytes()),
+            size_bytes: log.size_bytes() + prefix.map_or(0, |prefix| prefix.log.size_bytes()),
+            appended_bytes: log.end_bytes() + prefix.map_or(0, |prefix| prefix.log.end_bytes()),
             max_time_ms: log.max_time_ms(),
         })
     }
@@ -314,10 +314,15 @@ impl<F: FileSystem> Engine<F> {
     /// Returns the compacted prefix of a log, or `None` if it has none or does not exist.
     pub fn compacted_prefix(&self, log: &str) -> Option<CompactedPrefixInfo<'_>> {
         let log = self.state.logs.get(log)?;
-        let (CompactedPrefix { log_name, checkpoint }, _, prefix) =
-            self.state.compacted_prefix(log.id)?;
-        let size_bytes = prefix.size_bytes();
-        Some(CompactedPrefixInfo { log_name, end: prefix.next_offset(), size_bytes, checkpoint })
+        let prefix = self.state.compacted_prefix(log.id)?;
+        let CompactedPrefix { log_name, checkpoint } = prefix.attached;
+        let size_bytes = prefix.log.size_bytes();
+        Some(CompactedPrefixInfo {
+            log_name,
+            end: prefix.log.next_offset(),
+            size_bytes,
+            checkpoint,
+        })
     }
 
     /// Returns the names of the compacted prefixes that are not attached to a log. They belong to
@@ -479,10 +484,8 @@ impl<F: FileSystem> Engine<F> {
     /// Returns the names of the logs in the open transaction of a transactional id.
     pub fn transaction_logs(&self, transactional_id: &str) -> BTreeSet<&str> {
         let Some(open) = self.state.transaction(transactional_id) else { return BTreeSet::new() };
-        let participants =
-            open.participants.iter().filter(|(is_group, _)| !is_group).map(|(_, log)| &**log);
-        let written =
-            open.logs.keys().filter_map(|slot| Some(self.state.logs.get_by_slot(*slot)?.0));
+        let participants = open.participants.iter().filter_map(Participant::log_name);
+        let written = open.logs.keys().filter_map(|slot| self.state.logs.name_by_slot(*slot));
         participants.chain(written).collect()
     }
 

@@ -2,10 +2,9 @@
 //! `read_committed` consumers filter them out. As with a read, creating the plan does no I/O.
 
 use std::ops::Range;
-use std::sync::Arc;
 
 use super::search::LogSearch;
-use super::{ChunkSlice, ColdLogId, ColdStorage, Payloads};
+use super::{ChunkSlice, ColdLog, Payloads};
 use crate::bytes::ByteReader;
 use crate::chunk::budget::{LogBudget, ReadBudget};
 use crate::chunk::threshold::SearchThreshold;
@@ -33,7 +32,7 @@ pub struct AbortedTransaction {
 pub struct AbortedTransactionSearch {
     pub(crate) from: Offset,
     /// The cold storage that holds the older index entries, if there are any.
-    pub(crate) cold: Option<(Arc<dyn ColdStorage>, ColdLogId)>,
+    pub(crate) cold: Option<ColdLog>,
     /// The in-memory index entries, which follow the cold ones.
     pub(crate) recent: Payloads,
     /// The index offset of the first in-memory entry.
@@ -96,7 +95,7 @@ impl AbortedTransactionSearch {
     /// Returns whether [`execute`](Self::execute) may have to read from object storage. Implies
     /// [`needs_io`](Self::needs_io).
     pub fn is_remote(&self) -> bool {
-        self.cold.as_ref().is_some_and(|(storage, _)| storage.is_remote())
+        self.cold.as_ref().is_some_and(|cold| cold.storage.is_remote())
     }
 
     /// Lists the aborted transactions that have payloads before offset `to`. May be called on any
@@ -123,7 +122,7 @@ impl AbortedTransactionSearch {
         to: Offset,
         mut visitor: impl FnMut(AbortedTransaction) -> bool,
     ) -> Result<(), ReadError> {
-        if let Some((storage, index)) = &self.cold
+        if let Some(ColdLog { storage, id: index }) = &self.cold
             && let Some(first) = storage.search(index, SearchThreshold::Time(self.from))?
         {
             let mut next = first.offset;

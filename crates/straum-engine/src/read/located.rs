@@ -110,7 +110,7 @@ impl StoredPayload {
     pub(crate) fn read_chunk(&self) -> Result<Chunk, ReadError> {
         let Self { first_offset, start_bytes, time_ms, count, size_bytes, .. } = *self;
         let read = |buffer: &mut [u8]| self.read(true, buffer).map(drop);
-        Chunk::from_single_payload(first_offset, start_bytes, (count, time_ms), size_bytes, read)
+        Chunk::from_single_payload(first_offset, start_bytes, count, time_ms, size_bytes, read)
     }
 }
 

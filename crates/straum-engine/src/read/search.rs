@@ -1,9 +1,8 @@
 //! Searches for a payload by timestamp or by distance from the log's end. As with a read, creating
 //! the plan does no I/O, and executing it does not need the engine.
 
-use std::sync::Arc;
-
-use super::{ColdLogId, ColdStorage, Payloads};
+use super::{ColdLog, Payloads};
+use crate::chunk::frames::FramedPayload;
 use crate::chunk::threshold::{PayloadMatch, SearchThreshold};
 use crate::errors::{ReadError, SearchError};
 use crate::offset::Offset;
@@ -37,7 +36,7 @@ pub struct SearchPlan {
 pub(crate) struct LogSearch {
     pub(crate) threshold: SearchThreshold,
     /// The cold storage that holds the older payloads, if there are any.
-    pub(crate) cold: Option<(Arc<dyn ColdStorage>, ColdLogId)>,
+    pub(crate) cold: Option<ColdLog>,
     /// The in-memory payloads, which follow the cold ones.
     pub(crate) recent: Payloads,
     /// The total size of the payloads before `recent`.
@@ -56,7 +55,7 @@ impl SearchPlan {
     pub fn max_payload_bytes(&self) -> u64 {
         let searches = self.in_prefix.iter().chain([&self.in_log]);
         let cold = searches.filter_map(|search| search.cold.as_ref());
-        cold.map(|(storage, _)| storage.max_payload_bytes()).max().unwrap_or(0)
+        cold.map(|cold| cold.storage.max_payload_bytes()).max().unwrap_or(0)
     }
 
     /// Restricts the search to the payloads after the compacted prefix.
@@ -112,7 +111,7 @@ fn search_from_end(
     bytes: u64,
 ) -> Result<Option<PayloadMatch>, SearchError> {
     let end_bytes = in_log.end_bytes;
-    let start_offset = in_log.cold.as_ref().map_or(Offset::MAX, |(_, log)| log.start_offset);
+    let start_offset = in_log.cold.as_ref().map_or(Offset::MAX, |cold| cold.id.start_offset);
     let found = in_log.execute().map_err(|mut failed| {
         // Unless the search has ruled out a payload after the prefix, the match may still be in the
         // prefix.
@@ -133,20 +132,20 @@ fn search_from_end(
 impl LogSearch {
     fn max_time_ms(&self) -> Result<u64, ReadError> {
         let cold_ms =
-            self.cold.as_ref().map_or(Ok(0), |(storage, log)| storage.max_time_ms(log))?;
+            self.cold.as_ref().map_or(Ok(0), |cold| cold.storage.max_time_ms(&cold.id))?;
         Ok(self.recent.iter().map(|payload| payload.time_ms).fold(cold_ms, u64::max))
     }
 
     pub(super) fn execute(self) -> Result<Option<PayloadMatch>, SearchError> {
-        if let Some((storage, log)) = &self.cold
-            && let Some(found) = storage.search(log, self.threshold)?
+        if let Some(cold) = &self.cold
+            && let Some(found) = cold.storage.search(&cold.id, self.threshold)?
         {
             return Ok(Some(found));
         }
         let mut cumulative_bytes = self.bytes_before;
         for slice in self.recent.into_chunk_slices() {
             let mut payloads = slice.payloads();
-            while let Some((payload, object_size)) = payloads.next_with_object_size() {
+            while let Some(FramedPayload { payload, object_size }) = payloads.next_framed() {
                 let bytes_before = cumulative_bytes;
                 cumulative_bytes += object_size.map_or(payload.bytes.len() as u64, u64::from);
                 if self.threshold.is_reached(cumulative_bytes, payload.time_ms) {

@@ -1,5 +1,6 @@
 //! Applies journal entries in order.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use super::format::{CommitGroup, Entry};
@@ -43,6 +44,13 @@ pub struct AppliedChanges {
     /// The ids of the producers that were initialized or ended a transaction. May contain
     /// duplicates.
     pub producers: Vec<u64>,
+}
+
+/// What applying a commit group has produced.
+struct AppliedCommitGroup {
+    /// The outcome of each command.
+    outcomes: Vec<Outcome>,
+    has_appends: bool,
 }
 
 impl AppliedState {
@@ -137,12 +145,12 @@ impl AppliedState {
             if self.is_commit_group_settled(group.instance, group.number) {
                 continue;
             }
-            let (results, has_appends) = self.apply_commit_group(group)?;
+            let AppliedCommitGroup { outcomes, has_appends } = self.apply_commit_group(group)?;
             bytes.all += group.body.len() as u64;
             if !has_appends {
                 bytes.without_payloads += group.body.len() as u64;
             }
-            on_applied(group, &results);
+            on_applied(group, &outcomes);
         }
 
         let grown = self.engine.sync(now)?;
@@ -158,47 +166,50 @@ impl AppliedState {
         Ok(())
     }
 
-    /// Returns the outcome of each command, and whether any of them is an append.
     fn apply_commit_group(
         &mut self,
         group: &CommitGroup<'_>,
-    ) -> Result<(Vec<Outcome>, bool), Rejection> {
-        let mut results = Vec::new();
-        let mut object_range = None;
+    ) -> Result<AppliedCommitGroup, Rejection> {
+        let mut outcomes = Vec::new();
+        let mut objects: Option<RangeInclusive<u64>> = None;
         let mut has_appends = false;
         for DecodedWriteBatch { conditions, commands } in group.write_batches() {
             let conditions_hold = self.state().satisfies_conditions(&conditions);
             for command in &commands {
-                let result = if conditions_hold {
+                let outcome = if conditions_hold {
                     self.engine.apply_from_entry(command)?
                 } else {
                     Outcome::Conflict
                 };
-                // Also on a conflict: an object is garbage collected only after its instance has
-                // referenced it.
+                // A reference counts even on a conflict: an object is garbage collected only after
+                // its instance has referenced it.
                 if let Command::AppendRef(PayloadRef { append, .. }) = command
                     && let Some(PayloadPointer { number, .. }) =
                         PayloadPointer::decode(append.payload)
                 {
-                    let (first, last) = object_range.unwrap_or((number, number));
-                    object_range = Some((number.min(first), number.max(last)));
+                    let known = objects.unwrap_or(number..=number);
+                    objects = Some(number.min(*known.start())..=number.max(*known.end()));
                 }
-                if matches!(
-                    result,
-                    Outcome::RegisterSet(_) | Outcome::Done | Outcome::RecordsChanged { .. }
-                ) && self.segments.is_some()
-                {
-                    self.changes.share_logs.extend(command.target_share_log().map(Box::from));
-                    self.changes.registers.extend(command.target_register().map(Box::from));
-                }
-                if let Outcome::ProducerAssigned(producer) = result {
-                    self.changes.producers.push(producer.id);
-                }
+                self.record_changes(command, outcome);
                 has_appends |= command.appended_log().is_some();
-                results.push(result);
+                outcomes.push(outcome);
             }
         }
-        self.engine.state_mut().instances.mark_applied(group.instance, group.number, object_range);
-        Ok((results, has_appends))
+        self.engine.state_mut().instances.mark_applied(group.instance, group.number, objects);
+        Ok(AppliedCommitGroup { outcomes, has_appends })
+    }
+
+    /// Records what a command has changed, apart from the logs that grew.
+    fn record_changes(&mut self, command: &Command<'_>, outcome: Outcome) {
+        match outcome {
+            Outcome::RegisterSet(_) | Outcome::Done | Outcome::RecordsChanged { .. }
+                if self.segments.is_some() =>
+            {
+                self.changes.share_logs.extend(command.target_share_log().map(Box::from));
+                self.changes.registers.extend(command.target_register().map(Box::from));
+            }
+            Outcome::ProducerAssigned(producer) => self.changes.producers.push(producer.id),
+            _ => {}
+        }
     }
 }

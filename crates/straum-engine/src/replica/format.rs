@@ -102,7 +102,7 @@ fn decode_envelope(bytes: &[u8], index: u64) -> Result<VerifiedEnvelope<'_>, For
         let kind = reader.byte()?;
         let identity = JournalId::new(reader.array()?);
         let checksum = reader.u32()?;
-        let body = reader.0;
+        let body = reader.remaining();
         let is_valid =
             checksum == identity.checksum(&[FORMAT_VERSION.into(), kind.into(), index], body);
         is_valid.then_some(VerifiedEnvelope { kind, identity, checksum, body })
@@ -113,6 +113,13 @@ fn decode_envelope(bytes: &[u8], index: u64) -> Result<VerifiedEnvelope<'_>, For
         (FORMAT_VERSION | 0, None) | (_, Some(_)) => Err(FormatError::Malformed),
         (version, None) => Err(FormatError::Version(version)),
     }
+}
+
+/// The unique id of a [`CommitGroup`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct CommitGroupId {
+    pub(crate) instance: u64,
+    pub(crate) number: u64,
 }
 
 /// Write batches that become durable together, under a unique id. A commit group takes effect once,
@@ -282,7 +289,9 @@ impl<'a> PeerMessage<'a> {
         let envelope = decode_envelope(bytes, 0)?;
         let mut reader = ByteReader(envelope.body);
         let mut decode = || match envelope.kind {
-            ANNOUNCE => Some(Self::Announce { position: reader.varint()?, entry: reader.0 }),
+            ANNOUNCE => {
+                Some(Self::Announce { position: reader.varint()?, entry: reader.remaining() })
+            }
             FORWARD => {
                 let group = CommitGroup::decode(&mut reader)?;
                 reader.is_empty().then_some(Self::Forward(group))

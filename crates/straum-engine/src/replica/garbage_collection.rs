@@ -33,8 +33,8 @@ pub(super) struct ObsoleteSegments {
 /// The objects that may hold live payloads or may be read at startup.
 #[derive(Debug, Default)]
 struct LiveObjects {
-    /// The data object numbers of each instance, as inclusive ranges.
-    data: HashMap<u64, Vec<(u64, u64)>>,
+    /// The data objects of each instance. Once all are added, both the starts and the ends ascend.
+    data: HashMap<u64, Vec<DataObjectRange>>,
     segments: BTreeSet<ObjectLocation>,
     /// Segments that start at or after this position may be about to be listed.
     segments_end: Position,
@@ -42,13 +42,13 @@ struct LiveObjects {
 
 impl LiveObjects {
     fn add(&mut self, data: &DataObjectRange) {
-        self.data.entry(data.instance).or_default().push((data.first, data.last));
+        self.data.entry(data.instance).or_default().push(*data);
     }
 
     fn contains_data_object(&self, instance: u64, number: u64) -> bool {
         let Some(ranges) = self.data.get(&instance) else { return false };
-        let after = ranges.partition_point(|(first, _)| *first <= number);
-        ranges[..after].last().is_some_and(|(_, last)| number <= *last)
+        let after = ranges.partition_point(|range| range.first <= number);
+        ranges[..after].last().is_some_and(|range| number <= range.last)
     }
 }
 
@@ -129,15 +129,8 @@ impl Replica {
     /// Returns the objects that the applied state references.
     fn live_objects(&self) -> LiveObjects {
         let mut live = LiveObjects::default();
-        for instance in
-            self.applied.state().instances.iter().filter(|instance| instance.first_object > 0)
-        {
-            live.add(&DataObjectRange {
-                instance: instance.id,
-                first: instance.first_object,
-                last: instance.last_object,
-            });
-        }
+        let instances = self.applied.state().instances.iter();
+        instances.filter_map(DataObjectRange::unsorted_of).for_each(|data| live.add(&data));
         if let Some(segments) = self.applied.segment_tracker() {
             segments.data_objects().for_each(|data| live.add(data));
             let list = &segments.list;
@@ -146,12 +139,12 @@ impl Replica {
             live.segments_end = list.end_position();
         }
         for ranges in live.data.values_mut() {
-            ranges.sort_unstable();
+            ranges.sort_unstable_by_key(|range| (range.first, range.last));
             // Make the ends ascend too. Ranges overlap only in segments that a repair wrote.
             let mut end = 0;
-            for (_, last) in ranges {
-                end = end.max(*last);
-                *last = end;
+            for range in ranges {
+                end = end.max(range.last);
+                range.last = end;
             }
         }
         live

@@ -22,6 +22,12 @@ pub type RequestToken = u64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Peer(pub u32);
 
+impl Peer {
+    pub(super) fn index(self) -> usize {
+        self.0 as usize
+    }
+}
+
 /// Settings for data objects and sorted segments, which hold payloads that are too large or too old
 /// for journal entries.
 #[derive(Clone, Debug)]

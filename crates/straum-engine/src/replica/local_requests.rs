@@ -39,11 +39,18 @@ pub(super) struct LocalRequestQueue {
     pub(super) has_backpressure: bool,
 }
 
+/// A request that waits for its outcomes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Requester {
+    pub(super) token: RequestToken,
+    pub(super) command_count: usize,
+}
+
 /// The commands of one request, or of several requests that must be in the same commit group.
 #[derive(Debug, Default)]
 struct QueuedRequest {
-    /// The token and command count of each request, in order.
-    tokens: Vec<(RequestToken, usize)>,
+    /// In the order of their commands.
+    requesters: Vec<Requester>,
     body: Vec<u8>,
 }
 
@@ -52,8 +59,8 @@ struct QueuedRequest {
 struct SealedCommitGroup {
     number: u64,
     bytes: Arc<[u8]>,
-    /// The token and command count of each request, in order.
-    tokens: Vec<(RequestToken, usize)>,
+    /// In the order of their commands.
+    requesters: Vec<Requester>,
     pending_forward: Option<PendingForward>,
 }
 
@@ -87,10 +94,10 @@ impl LocalRequestQueue {
         &mut self,
         token: RequestToken,
         body: Vec<u8>,
-        commands: usize,
+        command_count: usize,
     ) -> Result<(), Rejection> {
         check_room(self.queued_bytes, &body)?;
-        self.push_all(vec![(token, commands)], body);
+        self.push_all(vec![Requester { token, command_count }], body);
         Ok(())
     }
 
@@ -99,25 +106,24 @@ impl LocalRequestQueue {
         &mut self,
         token: RequestToken,
         body: Vec<u8>,
-        commands: usize,
+        command_count: usize,
     ) -> Result<(), Rejection> {
         check_room(self.urgent_bytes, &body)?;
         self.urgent_bytes += body.len();
         self.sequence_by_token.insert(token, self.next_sequence);
-        let request = QueuedRequest { tokens: vec![(token, commands)], body };
+        let request = QueuedRequest { requesters: vec![Requester { token, command_count }], body };
         self.urgent.insert(self.next_sequence, request);
         self.next_sequence += 1;
         Ok(())
     }
 
-    /// Queues encoded commands that must share a commit group. `tokens` has the token and command
-    /// count of each request.
-    pub(super) fn push_all(&mut self, tokens: Vec<(RequestToken, usize)>, body: Vec<u8>) {
+    /// Queues encoded commands that must be in the same commit group.
+    pub(super) fn push_all(&mut self, requesters: Vec<Requester>, body: Vec<u8>) {
         self.queued_bytes += body.len();
-        if let [(token, _)] = tokens[..] {
-            self.sequence_by_token.insert(token, self.next_sequence);
+        if let [only] = requesters[..] {
+            self.sequence_by_token.insert(only.token, self.next_sequence);
         }
-        self.queue.insert(self.next_sequence, QueuedRequest { tokens, body });
+        self.queue.insert(self.next_sequence, QueuedRequest { requesters, body });
         self.next_sequence += 1;
     }
 
@@ -182,9 +188,9 @@ impl LocalRequestQueue {
         if !self.has_backpressure {
             self.queued_bytes -= take_requests(&mut self.queue, max_bytes, &mut group);
         }
-        let QueuedRequest { tokens, body } = group;
-        for (token, _) in &tokens {
-            self.sequence_by_token.remove(token);
+        let QueuedRequest { requesters, body } = group;
+        for requester in &requesters {
+            self.sequence_by_token.remove(&requester.token);
         }
         debug_assert_eq!(
             self.queued_bytes,
@@ -194,7 +200,7 @@ impl LocalRequestQueue {
         let number = self.last_number;
         let group = CommitGroup { instance: self.instance, number, body: &body };
         let bytes = group.to_bytes().into();
-        SealedCommitGroup { number, bytes, tokens, pending_forward: None }
+        SealedCommitGroup { number, bytes, requesters, pending_forward: None }
     }
 
     pub(super) fn is_local_instance(&self, instance: u64) -> bool {
@@ -220,9 +226,9 @@ impl LocalRequestQueue {
         };
         let Some(sealed) = self.sealed.take_if(is_ours) else { return };
         let mut results = results.iter();
-        for (token, commands) in &sealed.tokens {
-            let results = results.by_ref().take(*commands);
-            outcomes.extend(results.map(|outcome| (*token, *outcome)));
+        for requester in &sealed.requesters {
+            let results = results.by_ref().take(requester.command_count);
+            outcomes.extend(results.map(|outcome| (requester.token, *outcome)));
         }
     }
 }
@@ -249,7 +255,7 @@ fn take_requests(
     {
         let request = request.remove();
         group.body.extend_from_slice(&request.body);
-        group.tokens.extend(request.tokens);
+        group.requesters.extend(request.requesters);
     }
     group.body.len() - start
 }
@@ -287,7 +293,9 @@ mod tests {
             local.push_urgent(10 + token, vec![0; 1 << 20], 1).unwrap();
         }
         local.seal();
-        assert_eq!(local.sealed.unwrap().tokens, [(11, 1), (1, 1), (2, 1)]);
+        let sealed = local.sealed.unwrap().requesters.into_iter();
+        let sealed: Vec<_> = sealed.map(|request| (request.token, request.command_count)).collect();
+        assert_eq!(sealed, [(11, 1), (1, 1), (2, 1)]);
     }
 
     #[test]

@@ -8,12 +8,15 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use crate::chunk::frames::FramedPayload;
 use crate::chunk::{Chunk, ChunkCursor};
 use crate::errors::ReadError;
-use crate::objects::location::ObjectLocation;
-use crate::objects::{BlockingObjectStore, InMemorySegment, PayloadPointer, read_payloads};
+use crate::objects::{
+    BlockingObjectStore, DataObjectId, ExternalPayload, InMemorySegment, PayloadPointer,
+    read_payloads,
+};
 use crate::replica::segments::DataObjectRange;
-use crate::sorted::file::{SegmentReader, SortedSegment};
+use crate::sorted::file::{NamedRow, SegmentReader, SortedSegment};
 use crate::sorted::merging::{LogStartLookup, SegmentMerge};
 use crate::sorted::writer::SegmentWriter;
 
@@ -55,8 +58,14 @@ struct SourceObject {
     target_index: usize,
 }
 
-/// The data objects that a segment references, keyed by instance and number.
-type SourceObjects = BTreeMap<(u64, u64), SourceObject>;
+/// The data objects that a segment references.
+type SourceObjects = BTreeMap<DataObjectId, SourceObject>;
+
+/// Which data objects of a segment are packed, and which stay as they are.
+struct PackingPlan {
+    sources: SourceObjects,
+    retained: Vec<DataObjectRange>,
+}
 
 /// A packed object that replaces several source objects. It yields the pointers to its payloads in
 /// order.
@@ -85,7 +94,7 @@ pub(super) fn pack_segment(
     object_store: &dyn BlockingObjectStore,
 ) -> Result<Option<PackedSegment>, ReadError> {
     let reader = segment.sorted.open_without_wal(segment)?;
-    let (sources, mut data_objects) = select_objects_to_pack(&reader, object_store)?;
+    let PackingPlan { sources, retained: mut data_objects } = plan_packing(&reader, object_store)?;
     if sources.is_empty() {
         return Ok(None);
     }
@@ -95,7 +104,8 @@ pub(super) fn pack_segment(
         targets.push(write_packed_object(
             &reader,
             &sources,
-            (instance, targets.len()),
+            instance,
+            targets.len(),
             object_store,
         )?);
     }
@@ -104,7 +114,7 @@ pub(super) fn pack_segment(
     let mut is_complete = true;
     let mut relocate = |chunk: Chunk| {
         rewrite_pointers(&chunk, |pointer, size_bytes| {
-            let Some(source) = sources.get(&(pointer.instance, pointer.number)) else {
+            let Some(source) = sources.get(&pointer.object()) else {
                 return pointer;
             };
             let new_pointer = targets
@@ -131,32 +141,38 @@ pub(super) fn pack_segment(
     Ok(Some(PackedSegment { segment, data_objects }))
 }
 
-/// Returns the objects whose payloads will move, and the ranges of objects that are retained.
-fn select_objects_to_pack(
+fn plan_packing(
     reader: &SegmentReader<InMemorySegment>,
     object_store: &dyn BlockingObjectStore,
-) -> Result<(SourceObjects, Vec<DataObjectRange>), ReadError> {
+) -> Result<PackingPlan, ReadError> {
     let mut sources = SourceObjects::new();
     let mut last = None;
-    for_each_pointer(reader, |slot, pointer, size_bytes| {
-        let object = (pointer.instance, pointer.number);
+    for_each_external_payload(reader, |slot, payload| {
+        let object = payload.pointer.object();
         let source = sources.entry(object).or_default();
-        source.live_bytes += u64::from(size_bytes);
+        source.live_bytes += u64::from(payload.size_bytes);
         source.logs += u64::from(last.replace((slot, object)) != Some((slot, object)));
     })?;
+
     let is_contiguous = |bytes: u64, logs: u64| bytes / MIN_CONTIGUOUS_BYTES >= logs;
-    let totals = sources
-        .values()
-        .fold((0, 0), |(bytes, logs), source| (bytes + source.live_bytes, logs + source.logs));
-    let retain_all = is_contiguous(totals.0, totals.1) || sources.len() == 1;
-    let contiguous = sources
+    let total_bytes = sources.values().map(|source| source.live_bytes).sum();
+    let total_logs = sources.values().map(|source| source.logs).sum();
+    let retain_all = is_contiguous(total_bytes, total_logs) || sources.len() == 1;
+    let contiguous: Vec<_> = sources
         .iter()
-        .filter(|(_, source)| retain_all || is_contiguous(source.live_bytes, source.logs));
-    let retained =
-        retained_ranges(&mostly_live_objects(&contiguous.collect::<Vec<_>>(), object_store)?);
-    sources.retain(|(instance, number), _| {
-        !retained.iter().any(|range| range.contains(*instance, *number))
+        .filter(|(_, source)| retain_all || is_contiguous(source.live_bytes, source.logs))
+        .collect();
+    let retained = retained_ranges(&mostly_live_objects(&contiguous, object_store)?);
+
+    sources.retain(|object, _| {
+        !retained.iter().any(|range| range.contains(object.instance, object.number))
     });
+    assign_targets(&mut sources);
+    Ok(PackingPlan { sources, retained })
+}
+
+/// Divides the source objects, in order, among as few packed objects as the limits allow.
+fn assign_targets(sources: &mut SourceObjects) {
     let mut target_index = 0;
     let mut count = 0;
     let mut bytes = 0;
@@ -172,13 +188,12 @@ fn select_objects_to_pack(
         bytes += source.live_bytes;
         source.target_index = target_index;
     }
-    Ok((sources, retained))
 }
 
 /// Returns ranges that cover the objects to retain. To limit their number, ranges may bridge gaps
 /// and so include a few other objects. If they would include too many, only the longest gap-free
 /// ranges are returned.
-fn retained_ranges(objects: &BTreeSet<(u64, u64)>) -> Vec<DataObjectRange> {
+fn retained_ranges(objects: &BTreeSet<DataObjectId>) -> Vec<DataObjectRange> {
     // One range is left for the packed objects.
     let ranges = DataObjectRange::covering(objects, MAX_OBJECT_RANGES - 1);
     let count: u64 = ranges.iter().map(|range| range.last - range.first + 1).sum();
@@ -194,11 +209,10 @@ fn retained_ranges(objects: &BTreeSet<(u64, u64)>) -> Vec<DataObjectRange> {
 
 /// Returns the objects in which at least half of the bytes are referenced.
 fn mostly_live_objects(
-    sources: &[(&(u64, u64), &SourceObject)],
+    sources: &[(&DataObjectId, &SourceObject)],
     object_store: &dyn BlockingObjectStore,
-) -> Result<BTreeSet<(u64, u64)>, ReadError> {
-    let to_location = |(instance, number): (u64, u64)| ObjectLocation::Data { instance, number };
-    let locations: Vec<_> = sources.iter().map(|(object, _)| to_location(**object)).collect();
+) -> Result<BTreeSet<DataObjectId>, ReadError> {
+    let locations: Vec<_> = sources.iter().map(|(object, _)| object.location()).collect();
     let sizes = object_store.sizes(&locations);
     let sizes = sizes.map_err(|error| match (ReadError::Io { file: "data".into(), error }) {
         // The error does not say which object is missing.
@@ -216,14 +230,15 @@ fn mostly_live_objects(
 fn write_packed_object(
     reader: &SegmentReader<InMemorySegment>,
     sources: &SourceObjects,
-    (instance, target_index): (u64, usize),
+    instance: u64,
+    target_index: usize,
     object_store: &dyn BlockingObjectStore,
 ) -> Result<TargetObject, ReadError> {
     let mut remaining = Vec::new();
-    for_each_pointer(reader, |_, pointer, size_bytes| {
-        let source = sources.get(&(pointer.instance, pointer.number));
+    for_each_external_payload(reader, |_, payload| {
+        let source = sources.get(&payload.pointer.object());
         if source.is_some_and(|source| source.target_index == target_index) {
-            remaining.push((pointer, size_bytes));
+            remaining.push(payload);
         }
     })?;
 
@@ -231,14 +246,14 @@ fn write_packed_object(
     let mut remaining = &remaining[..];
     let mut byte_offset = 0;
     let mut crcs = Vec::new();
-    object_store.create(ObjectLocation::Data { instance, number }, &mut || {
+    object_store.create(DataObjectId { instance, number }.location(), &mut || {
         let mut step_bytes = 0;
-        let count = remaining.iter().take_while(|(_, size_bytes)| {
+        let fitting = remaining.iter().take_while(|payload| {
             let is_first = step_bytes == 0;
-            step_bytes += u64::from(*size_bytes);
+            step_bytes += u64::from(payload.size_bytes);
             is_first || step_bytes <= STEP_BYTES
         });
-        let (step, rest) = remaining.split_at(count.count());
+        let (step, rest) = remaining.split_at(fitting.count());
         remaining = rest;
         let mut bytes = Vec::new();
         read_payloads(object_store, step, &mut |payload| {
@@ -251,20 +266,19 @@ fn write_packed_object(
     Ok(TargetObject { instance, number, byte_offset: 0, crcs: crcs.into_iter() })
 }
 
-/// Calls `visit` with the log's slot, the pointer and the size in bytes of every referenced
-/// payload, always in the same order.
-fn for_each_pointer(
+/// Calls `visit` with every referenced payload and the slot of its log, always in the same order.
+fn for_each_external_payload(
     reader: &SegmentReader<InMemorySegment>,
-    mut visit: impl FnMut(u32, PayloadPointer, u32),
+    mut visit: impl FnMut(u32, ExternalPayload),
 ) -> Result<(), ReadError> {
     for block_index in 0..reader.sorted.trailer.block_count() {
         let Some(block) = reader.read_row_block(block_index)? else { break };
-        for (_, slot, row) in reader.decode_rows(&block)? {
+        for NamedRow { slot, log: row, .. } in reader.decode_rows(&block)? {
             let mut from = row.first_offset;
             loop {
                 let chunks = reader.read_chunks(&row, from, STEP_BYTES)?;
-                for (pointer, size_bytes) in chunks.iter().flat_map(payload_pointers) {
-                    visit(slot, pointer, size_bytes);
+                for payload in chunks.iter().flat_map(external_payloads) {
+                    visit(slot, payload);
                 }
                 match chunks.last().map(Chunk::next_offset) {
                     Some(next) if next > from && next < row.summary.next_offset => from = next,
@@ -276,21 +290,21 @@ fn for_each_pointer(
     Ok(())
 }
 
-/// Returns the pointer and size in bytes of each payload of `chunk` that is stored in a data
-/// object.
-pub(crate) fn payload_pointers(chunk: &Chunk) -> impl Iterator<Item = (PayloadPointer, u32)> {
-    payload_pointers_from(chunk, chunk.start_cursor())
+/// Returns the payloads of `chunk` that are stored in a data object.
+pub(crate) fn external_payloads(chunk: &Chunk) -> impl Iterator<Item = ExternalPayload> {
+    external_payloads_from(chunk, chunk.start_cursor())
 }
 
-/// Like [`payload_pointers`], for the payloads from a cursor on.
-pub(super) fn payload_pointers_from(
+/// Like [`external_payloads`], for the payloads from a cursor on.
+pub(super) fn external_payloads_from(
     chunk: &Chunk,
     from: ChunkCursor,
-) -> impl Iterator<Item = (PayloadPointer, u32)> {
+) -> impl Iterator<Item = ExternalPayload> {
     let mut payloads = chunk.payloads(&from, &chunk.end_cursor());
-    let frames = std::iter::from_fn(move || payloads.next_with_object_size());
-    frames.filter_map(|(payload, object_size)| {
-        Some((PayloadPointer::decode(payload.bytes)?, object_size?))
+    let frames = std::iter::from_fn(move || payloads.next_framed());
+    frames.filter_map(|framed| {
+        let pointer = PayloadPointer::decode(framed.payload.bytes)?;
+        Some(ExternalPayload { pointer, size_bytes: framed.object_size? })
     })
 }
 
@@ -302,7 +316,7 @@ fn rewrite_pointers(
     let mut chunks = vec![Chunk::new(chunk.first_offset(), chunk.log_byte_range().start)];
     let mut payloads = chunk.payloads(&chunk.start_cursor(), &chunk.end_cursor());
     let mut encoded_pointer = Vec::new();
-    while let Some((payload, object_size)) = payloads.next_with_object_size() {
+    while let Some(FramedPayload { payload, object_size }) = payloads.next_framed() {
         let mut bytes = payload.bytes;
         if let Some(size_bytes) = object_size
             && let Some(pointer) = PayloadPointer::decode(payload.bytes)
@@ -330,6 +344,7 @@ mod tests {
     use crate::chunk::budget::LogBudget;
     use crate::command::{Append, Command, PayloadRef};
     use crate::identity::JournalId;
+    use crate::objects::location::ObjectLocation;
     use crate::objects::{InMemoryObjectStore, ObjectColdStorage};
     use crate::read::{ColdLogId, ColdStorage};
     use crate::replica::segments::encode_segment;
@@ -450,7 +465,8 @@ mod tests {
     #[test]
     fn retained_ranges_bridge_small_gaps_or_keep_longest() {
         let count = |exists: fn(u64) -> bool| {
-            let objects = (1..=1_000).filter(|number| exists(*number)).map(|number| (1, number));
+            let numbers = (1..=1_000).filter(|number| exists(*number));
+            let objects = numbers.map(|number| DataObjectId { instance: 1, number });
             let ranges = retained_ranges(&objects.collect());
             assert!(ranges.len() < MAX_OBJECT_RANGES);
             ranges.iter().map(|range| range.last - range.first + 1).sum::<u64>()

@@ -24,13 +24,20 @@ const MAX_ANNOUNCEMENT_GRACE_NS: u64 = SECOND_NS / 2;
 #[derive(Debug)]
 pub(super) struct PeerTracker {
     states: Vec<PeerState>,
-    /// The peer that announced the newest entry, and when the announcement arrived.
-    combiner: Option<(Peer, u64)>,
+    combiner: Option<Combiner>,
     /// Whether the newest entries from peers had to be read from the store because no announcement
     /// arrived.
     pub(super) missed_announcements: bool,
     /// The number of entries created locally since an entry last had to be read from the store.
     uncontested_entries: u32,
+}
+
+/// The peer that announced the newest entry.
+#[derive(Clone, Copy, Debug)]
+struct Combiner {
+    peer: Peer,
+    /// When the announcement arrived.
+    announced_at_ns: u64,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -54,7 +61,7 @@ impl PeerTracker {
     }
 
     pub(super) fn add(&mut self, peer: Peer, now_ns: u64) {
-        let index = peer.0 as usize;
+        let index = peer.index();
         if self.states.len() <= index {
             self.states.resize(index + 1, PeerState::default());
         }
@@ -62,7 +69,7 @@ impl PeerTracker {
     }
 
     pub(super) fn remove(&mut self, peer: Peer) {
-        self.combiner.take_if(|(combiner, _)| *combiner == peer);
+        self.combiner.take_if(|combiner| combiner.peer == peer);
         if let Some(state) = self.get_mut(peer) {
             state.is_active = false;
         }
@@ -78,7 +85,7 @@ impl PeerTracker {
     }
 
     fn get_mut(&mut self, peer: Peer) -> Option<&mut PeerState> {
-        self.states.get_mut(peer.0 as usize).filter(|state| state.is_active)
+        self.states.get_mut(peer.index()).filter(|state| state.is_active)
     }
 
     /// Records a message from `peer`. Returns `false` if the peer is unknown.
@@ -91,7 +98,7 @@ impl PeerTracker {
 
     /// Records that `peer` created and announced a new entry.
     pub(super) fn record_peer_entry(&mut self, peer: Peer, now_ns: u64) {
-        self.combiner = Some((peer, now_ns));
+        self.combiner = Some(Combiner { peer, announced_at_ns: now_ns });
         self.missed_announcements = false;
         if let Some(state) = self.get_mut(peer) {
             state.announcements_since_sent += 1;
@@ -130,10 +137,10 @@ impl PeerTracker {
     /// Returns the peer to forward to: one that created an entry within the last `max_age_ns` and
     /// will probably create the next one too.
     pub(super) fn combiner(&self, now_ns: u64, max_age_ns: u64) -> Option<Peer> {
-        let (peer, received_at_ns) = self.combiner?;
-        let state = self.states.get(peer.0 as usize)?;
-        let fresh = now_ns < received_at_ns + max_age_ns;
-        (fresh && state.backoff_until_ns <= now_ns).then_some(peer)
+        let Combiner { peer, announced_at_ns } = self.combiner?;
+        let state = self.states.get(peer.index())?;
+        let is_fresh = now_ns < announced_at_ns + max_age_ns;
+        (is_fresh && state.backoff_until_ns <= now_ns).then_some(peer)
     }
 
     /// Returns how long to wait for the announcement of a known entry before reading it from the

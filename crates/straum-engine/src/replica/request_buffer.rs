@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use super::local_requests::LocalRequestQueue;
+use super::local_requests::{LocalRequestQueue, Requester};
 use super::profile::{JournalProfile, MAX_DATABASE_REQUEST_BYTES};
 use super::{RequestToken, SECOND_NS};
 use crate::command::encoding::put_command;
@@ -71,8 +71,7 @@ pub(super) struct RequestBuffer {
 struct BufferedRequests {
     /// The arrival time of the first request.
     first_arrival_ns: u64,
-    /// The token and command count of each request.
-    tokens: Vec<(RequestToken, usize)>,
+    requesters: Vec<Requester>,
     body: Vec<u8>,
     /// The size of the requests before their payloads were moved to a data object, in bytes.
     original_bytes: usize,
@@ -82,6 +81,15 @@ struct BufferedRequests {
     logs: BTreeSet<Box<str>>,
     /// Whether it may overtake requests that append to other logs.
     may_overtake: bool,
+}
+
+/// An append whose payload moves to a data object.
+struct ExternalAppend<'a> {
+    /// The slot of its log.
+    slot: u32,
+    /// Its index among the commands of the flushed requests.
+    command_index: usize,
+    append: &'a Append<'a>,
 }
 
 impl RequestBuffer {
@@ -156,7 +164,7 @@ impl RequestBuffer {
         } else {
             &mut self.open
         };
-        if requests.tokens.is_empty() {
+        if requests.requesters.is_empty() {
             requests.first_arrival_ns = now_ns;
         }
         if self.profile.has_database() {
@@ -165,7 +173,7 @@ impl RequestBuffer {
         self.buffered_bytes += body.len();
         requests.original_bytes += body.len();
         requests.body.append(&mut body);
-        requests.tokens.push((token, write_batch.len()));
+        requests.requesters.push(Requester { token, command_count: write_batch.len() });
         Ok(())
     }
 
@@ -190,7 +198,7 @@ impl RequestBuffer {
 
     /// Returns the time at which the open requests are due to be flushed.
     pub(super) fn next_timeout_ns(&self) -> Option<u64> {
-        let is_waiting = !self.open.tokens.is_empty() && self.can_upload();
+        let is_waiting = !self.open.requesters.is_empty() && self.can_upload();
         is_waiting.then(|| {
             let linger_end_ns = self.flushed_at_ns.map_or(0, |at_ns| at_ns + self.linger_ns);
             if self.open.body.len() > self.profile.max_inline_bytes() {
@@ -267,7 +275,7 @@ impl RequestBuffer {
         {
             self.buffered_bytes -= requests.original_bytes;
             self.flushed_bytes -= requests.body.len();
-            local.push_all(requests.tokens, requests.body);
+            local.push_all(requests.requesters, requests.body);
         }
 
         let original_bytes =
@@ -306,9 +314,9 @@ impl RequestBuffer {
             write_batches.iter().flat_map(|write_batch| &write_batch.commands).collect();
         let min_bytes = self.profile.min_external_payload_bytes();
         let mut external: Vec<_> = (0..commands.len())
-            .filter_map(|index| match commands[index] {
+            .filter_map(|command_index| match commands[command_index] {
                 Command::Append(append) if append.payload.len() >= min_bytes => {
-                    Some((slot_of(append.log), append.log, index, append))
+                    Some(ExternalAppend { slot: slot_of(append.log), command_index, append })
                 }
                 _ => None,
             })
@@ -317,14 +325,16 @@ impl RequestBuffer {
             requests.body = body;
             return;
         }
-        external.sort_by_key(|(slot, log, index, _)| (*slot, *log, *index));
+
+        external
+            .sort_by_key(|external| (external.slot, external.append.log, external.command_index));
         let number = self.object_count + 1;
         let mut object = Vec::with_capacity(body.len());
         let mut pointers = vec![None; commands.len()];
-        for (_, _, index, append) in &external {
+        for ExternalAppend { command_index, append, .. } in &external {
             let pointer =
                 PayloadPointer::new(self.instance, number, object.len() as u64, append.payload);
-            pointers[*index] = Some(pointer);
+            pointers[*command_index] = Some(pointer);
             object.extend_from_slice(append.payload);
         }
 

@@ -11,19 +11,20 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
 use super::Replica;
+use super::format::CommitGroupId;
 use super::merge_policy::{MERGE_FAN_IN, MergeCandidate, select_merge};
-use super::packing::{MAX_OBJECT_RANGES, pack_segment, payload_pointers};
+use super::packing::{MAX_OBJECT_RANGES, external_payloads, pack_segment};
 use super::segments::{DataObjectRange, ListedSegment, SegmentList, SegmentListSize};
 use crate::chunk::Chunk;
 use crate::command::RegisterVersion;
 use crate::errors::ReadError;
 use crate::lock::lock;
 use crate::objects::location::ObjectLocation;
-use crate::objects::{BlockingObjectStore, InMemorySegment, SegmentObjectDirectory};
-use crate::offset::{Offset, Position};
-use crate::sorted::file::{Rows, SortedSegment};
+use crate::objects::{BlockingObjectStore, DataObjectId, InMemorySegment, SegmentObjectDirectory};
+use crate::offset::Position;
+use crate::sorted::file::{NamedRow, Rows, SortedSegment};
 use crate::sorted::inference::infer_dead_rows;
-use crate::sorted::merging::{LogStartLookup, SegmentMerge};
+use crate::sorted::merging::{LogStart, LogStartLookup, SegmentMerge, SourcePosition};
 use crate::sorted::writer::SegmentWriter;
 
 /// The number of segments above which merging takes priority over packing.
@@ -61,9 +62,8 @@ pub struct SegmentRewriteJob {
     /// An instance dedicated to this job. It protects the job's objects from garbage collection as
     /// it would a replica's: once the instance is terminated, they can no longer be listed.
     instance: u64,
-    /// The start offset of each log and the total size of the payloads before it, keyed by slot and
-    /// id.
-    starts: HashMap<(u32, u64), (Offset, u64)>,
+    /// The start of each log, keyed by slot and id.
+    starts: HashMap<(u32, u64), LogStart>,
     /// The segments in `list`.
     segments: Vec<Arc<SortedSegment>>,
     /// The first error from each corrupt object that the job has met.
@@ -176,7 +176,7 @@ impl SegmentRewriteJob {
     fn infer_rows(&self, index: usize, block: u32, error: ReadError) -> Result<Rows, ReadError> {
         let files = SegmentObjectDirectory(Arc::clone(&self.object_store));
         let starts = |slot, id| self.log_start(slot, id);
-        let Some(rows) = infer_dead_rows(&files, &self.segments, (index, block), &starts) else {
+        let Some(rows) = infer_dead_rows(&files, &self.segments, index, block, &starts) else {
             return Err(error);
         };
         self.record_corruption(error);
@@ -215,7 +215,7 @@ impl SegmentRewriteJob {
         packable.get(self.random_index(packable.len())).map(|index| *index..index + 1).or(merge)
     }
 
-    fn log_start(&self, slot: u32, id: u64) -> Option<(Offset, u64)> {
+    fn log_start(&self, slot: u32, id: u64) -> Option<LogStart> {
         self.starts.get(&(slot, id)).copied()
     }
 
@@ -239,14 +239,14 @@ impl SegmentRewriteJob {
                 }
                 rows => rows,
             };
-            for (_, slot, row) in rows? {
+            for NamedRow { slot, log: row, .. } in rows? {
                 let first = row.first_offset;
                 let next = row.summary.next_offset;
                 if row.chunk_count == 0 || first >= next {
                     continue;
                 }
                 let bytes = row.estimated_payload_bytes() as f64;
-                let start = self.log_start(slot, row.summary.id).map_or(next, |(start, _)| start);
+                let start = self.log_start(slot, row.summary.id).map_or(next, |start| start.offset);
                 total += bytes;
                 live +=
                     bytes * next.saturating_sub(start.max(first)) as f64 / (next - first) as f64;
@@ -279,7 +279,7 @@ impl SegmentRewriteJob {
             && copied_bytes(&listed.sorted) <= MAX_PACKABLE_BYTES
         {
             let bytes = builder.next_part(usize::MAX)?.unwrap_or_default();
-            let (mut sorted, referenced_objects) = builder.finish()?;
+            let BuiltSegment { mut sorted, referenced_objects } = builder.finish()?;
             let mut data_objects =
                 DataObjectRange::covering(&referenced_objects, MAX_OBJECT_RANGES);
             let mut segment = InMemorySegment { sorted, bytes: Arc::new(bytes) };
@@ -303,7 +303,7 @@ impl SegmentRewriteJob {
 
         let location = builder.location();
         self.object_store.create(location, &mut || builder.next_part(PART_BYTES))?;
-        let (sorted, referenced_objects) = builder.finish()?;
+        let BuiltSegment { sorted, referenced_objects } = builder.finish()?;
         // A mostly dead segment may have shrunk enough to be packed.
         let is_packed = !is_mostly_dead
             && sources.iter().all(|listed| listed.is_packed)
@@ -339,6 +339,11 @@ impl SegmentRewriteJob {
     }
 }
 
+struct BuiltSegment {
+    sorted: SortedSegment,
+    referenced_objects: BTreeSet<DataObjectId>,
+}
+
 /// Builds a merged segment, one upload part at a time.
 struct SegmentBuilder<'a> {
     merge: SegmentMerge<crate::objects::SegmentObject>,
@@ -348,8 +353,8 @@ struct SegmentBuilder<'a> {
     first: usize,
     /// The byte position up to which each source has been prefetched.
     prefetched: Vec<u64>,
-    /// The data objects that it references, by instance and number.
-    referenced_objects: BTreeSet<(u64, u64)>,
+    /// The data objects that the merged segment references.
+    referenced_objects: BTreeSet<DataObjectId>,
     finished: Option<SortedSegment>,
 }
 
@@ -378,13 +383,12 @@ impl<'a> SegmentBuilder<'a> {
         let infer =
             &mut |source: usize, block, error| job.infer_rows(*first + source, block, error);
         let mut collect_objects = |chunk: Chunk| {
-            referenced_objects.extend(
-                payload_pointers(&chunk).map(|(pointer, _)| (pointer.instance, pointer.number)),
-            );
+            referenced_objects
+                .extend(external_payloads(&chunk).map(|payload| payload.pointer.object()));
             vec![chunk]
         };
         while finished.is_none() && writer.buffered_bytes() < min_bytes {
-            if let Some((source, pos)) = merge.next_read() {
+            if let Some(SourcePosition { source, pos }) = merge.next_read() {
                 job.read_ahead(*first + source, pos, &mut prefetched[source]);
             }
             let header = merge.header;
@@ -394,10 +398,10 @@ impl<'a> SegmentBuilder<'a> {
         Ok(Some(writer.take_buffered()).filter(|part| !part.is_empty()))
     }
 
-    /// Returns the finished segment and the data objects that it references.
-    fn finish(self) -> Result<(SortedSegment, BTreeSet<(u64, u64)>), ReadError> {
+    fn finish(self) -> Result<BuiltSegment, ReadError> {
         let unfinished = ReadError::Corrupt { file: self.location().object_key(), byte: 0 };
-        Ok((self.finished.ok_or(unfinished)?, self.referenced_objects))
+        let sorted = self.finished.ok_or(unfinished)?;
+        Ok(BuiltSegment { sorted, referenced_objects: self.referenced_objects })
     }
 }
 
@@ -445,7 +449,7 @@ impl Replica {
         let logs = &self.applied.state().logs;
         let starts = (0..u32::try_from(logs.slot_count()).ok()?).filter_map(|slot| {
             let (_, log) = logs.get_by_slot(slot)?;
-            Some(((slot, log.id), (log.start_offset(), log.start_bytes())))
+            Some(((slot, log.id), LogStart::of(log)))
         });
         let starts = starts.collect();
         Some(SegmentRewriteJob {
@@ -488,16 +492,16 @@ impl Replica {
         };
         let list = self.applied.segment_tracker().map(|segments| &segments.list);
         let list = list.and_then(|list| rewrite.rewritten.apply_to(list));
-        let group_id = (rewrite.rewritten.instance, rewrite.number + 1);
+        let id = CommitGroupId { instance: rewrite.rewritten.instance, number: rewrite.number + 1 };
         // If the id is already settled, peers have terminated this job's instance and will delete
         // its objects.
-        let is_terminated = self.applied.is_commit_group_settled(group_id.0, group_id.1);
+        let is_terminated = self.applied.is_commit_group_settled(id.instance, id.number);
         if let Some(list) = list.filter(|_| !is_terminated)
-            && self.propose_segment_list_with_id(&list, group_id)
+            && self.propose_segment_list_with_id(&list, id)
             && let Some(rewrite) = &mut self.pending_rewrite
         {
             rewrite.version = version;
-            rewrite.number = group_id.1;
+            rewrite.number = id.number;
         } else {
             self.pending_rewrite = None;
         }
@@ -549,7 +553,7 @@ mod tests {
         let (sorted, bytes) = encode_segment(&state, header, end);
         let store = Arc::new(InMemoryObjectStore::default());
         lock(&store.objects).insert(segment_location(&sorted), bytes);
-        let logs = (0..3).map(|slot| (slot, state.logs.get_by_slot(slot).unwrap().1.id));
+        let logs = state.logs.iter_slots().map(|(slot, _, log)| (slot, log.id));
         let job = SegmentRewriteJob {
             object_store: Arc::clone(&store) as _,
             list: SegmentList::default(),
@@ -557,7 +561,7 @@ mod tests {
             list_size: SegmentListSize { bytes: 0, limit_bytes: 1 },
             resume_at: None,
             instance: 1,
-            starts: logs.map(|log| (log, (0, 0))).collect(),
+            starts: logs.map(|log| (log, LogStart::default())).collect(),
             segments: vec![Arc::new(sorted)],
             corruption: RefCell::default(),
             unreadable: Arc::default(),

@@ -2,9 +2,9 @@
 //! created the segment's last entry starts immediately. The others take over only if the segment is
 //! not listed after a timeout.
 
-use super::format::CommitGroup;
-use super::rewriting::segment_location;
-use super::segments::{SEGMENT_LIST_REGISTER, SegmentList, SegmentTracker};
+use super::format::{CommitGroup, CommitGroupId};
+use super::rewriting::{GENERATION_LIMIT, segment_location};
+use super::segments::{SEGMENT_LIST_REGISTER, SegmentList, SegmentTracker, StampedSegment};
 use super::{MAX_BACKLOG_SEGMENTS, MILLISECOND_NS, PutResponse, Replica};
 use crate::command::write_batch::WriteBatch;
 use crate::command::{Command, MAX_VALUE_BYTES, RegisterVersion};
@@ -131,8 +131,8 @@ impl Replica {
 
     fn upload_segment(&mut self, now_ns: u64, mut generation: u32) {
         if self.profile.has_database() {
-            // Puts are unconditional, so no two replicas may use the same key. A repair must still
-            // find a higher generation.
+            // Puts are unconditional, so no two replicas may use the same object key. Take 31
+            // random bits.
             generation = (self.latency.rng.next() >> 33) as u32;
         }
         let frozen = self
@@ -140,11 +140,11 @@ impl Replica {
             .segment_tracker_mut()
             .and_then(|segments| segments.frozen_segment(generation));
         match frozen {
-            Some((sorted, Some(bytes))) => {
+            Some(StampedSegment { sorted, bytes: Some(bytes) }) => {
                 self.segment_upload.stage = SegmentUploadStage::Uploading(sorted);
                 self.put_object(now_ns, segment_location(&sorted), bytes);
             }
-            Some((sorted, None)) => self.add_segment_to_list(sorted),
+            Some(StampedSegment { sorted, bytes: None }) => self.add_segment_to_list(sorted),
             None => {}
         }
     }
@@ -182,7 +182,7 @@ impl Replica {
     /// Calls [`propose_segment_list_with_id`](Self::propose_segment_list_with_id) with this
     /// replica's next list update id.
     pub(super) fn propose_segment_list(&mut self, list: &SegmentList) {
-        self.list_update_id.1 += 1;
+        self.list_update_id.number += 1;
         self.propose_segment_list_with_id(list, self.list_update_id);
     }
 
@@ -193,7 +193,7 @@ impl Replica {
     pub(super) fn propose_segment_list_with_id(
         &mut self,
         list: &SegmentList,
-        (instance, number): (u64, u64),
+        CommitGroupId { instance, number }: CommitGroupId,
     ) -> bool {
         let value = list.encode();
         if value.len() > MAX_VALUE_BYTES {
@@ -341,8 +341,7 @@ mod tests {
         let mut journal = SlowUploads::with_appends(1);
         journal.run(0);
         let segments = journal.replica.applied.segment_tracker_mut().unwrap();
-        let (_, bytes) = segments.frozen_segment(1).unwrap();
-        assert!(!bytes.unwrap().is_unique());
+        assert!(!segments.frozen_segment(1).unwrap().bytes.unwrap().is_unique());
     }
 
     #[test]

@@ -15,7 +15,7 @@ use bytes::{Bytes, BytesMut};
 use crate::bytes::{ByteReader, put_varint};
 use crate::command::{MAX_VALUE_BYTES, RegisterVersion};
 use crate::identity::JournalId;
-use crate::objects::{BlockingObjectStore, ObjectColdStorage};
+use crate::objects::{BlockingObjectStore, DataObjectId, ObjectColdStorage};
 use crate::offset::Position;
 use crate::predecessor::JournalEnd;
 use crate::sorted::file::SortedSegment;
@@ -83,18 +83,23 @@ pub(crate) struct DataObjectRange {
 }
 
 impl DataObjectRange {
+    /// Returns the objects that an instance has referenced since the freeze before, if any.
+    pub(crate) fn unsorted_of(instance: &ReplicaInstance) -> Option<Self> {
+        let ReplicaInstance { id, first_object, last_object, .. } = *instance;
+        (first_object > 0).then_some(Self { instance: id, first: first_object, last: last_object })
+    }
+
     pub(crate) fn contains(&self, instance: u64, number: u64) -> bool {
         self.instance == instance && (self.first..=self.last).contains(&number)
     }
 
-    /// Covers `objects`, given by instance and number, with at most `max_ranges` ranges that
-    /// include as few other objects as possible. Each instance needs at least one range, even if
-    /// that exceeds the limit.
-    pub(crate) fn covering(objects: &BTreeSet<(u64, u64)>, max_ranges: usize) -> Vec<Self> {
+    /// Covers `objects` with at most `max_ranges` ranges that include as few other objects as
+    /// possible. Each instance needs at least one range, even if that exceeds the limit.
+    pub(crate) fn covering(objects: &BTreeSet<DataObjectId>, max_ranges: usize) -> Vec<Self> {
         let mut max_gap = 1;
         loop {
             let mut ranges: Vec<Self> = Vec::new();
-            for &(instance, number) in objects {
+            for &DataObjectId { instance, number } in objects {
                 match ranges.last_mut() {
                     Some(range) if range.instance == instance && number - range.last <= max_gap => {
                         range.last = number;
@@ -195,6 +200,14 @@ struct FrozenSegment {
     bytes: Option<Bytes>,
     /// The size of the commands whose payloads are in memory until it is listed, in bytes.
     command_bytes: CommandVolume,
+}
+
+/// The frozen segment, with the generation under which it is stored.
+#[derive(Debug)]
+pub(crate) struct StampedSegment {
+    pub(crate) sorted: SortedSegment,
+    /// The bytes to upload. `None` if the segment is already in the store.
+    pub(crate) bytes: Option<Bytes>,
 }
 
 /// Tracks the listed segments and the frozen state as entries are applied.
@@ -332,14 +345,8 @@ impl SegmentTracker {
         bytes: Option<Bytes>,
     ) {
         state.release_all_snapshots();
-        let data_objects =
-            state.instances.frozen.iter().filter(|instance| instance.first_object > 0);
-        let data_objects = data_objects.map(|instance| {
-            let ReplicaInstance { id: instance, first_object: first, last_object: last, .. } =
-                *instance;
-            DataObjectRange { instance, first, last }
-        });
-        let data_objects: Vec<_> = data_objects.collect();
+        let instances = state.instances.frozen.iter();
+        let data_objects: Vec<_> = instances.filter_map(DataObjectRange::unsorted_of).collect();
         let segment = ListedSegment { sorted, is_packed: data_objects.is_empty(), data_objects };
         let command_bytes = mem::take(&mut self.open_bytes);
         self.frozen = Some(FrozenSegment { segment, bytes, command_bytes });
@@ -397,14 +404,13 @@ impl SegmentTracker {
         }
     }
 
-    /// Returns the frozen segment and its bytes, stamped with `generation`. If the segment is
-    /// already in the store, returns it unchanged and without bytes.
-    pub(crate) fn frozen_segment(
-        &mut self,
-        generation: u32,
-    ) -> Option<(SortedSegment, Option<Bytes>)> {
+    /// Returns the frozen segment, stamped with `generation`. If the segment is already in the
+    /// store, returns it unchanged.
+    pub(crate) fn frozen_segment(&mut self, generation: u32) -> Option<StampedSegment> {
         let FrozenSegment { segment, bytes, .. } = self.frozen.as_mut()?;
-        let Some(bytes) = bytes else { return Some((segment.sorted, None)) };
+        let Some(bytes) = bytes else {
+            return Some(StampedSegment { sorted: segment.sorted, bytes: None });
+        };
         let SortedSegment { header, trailer } = segment.sorted;
         let trailer = SortedTrailer { generation, ..trailer };
         // This copies the segment only if an earlier upload still has it.
@@ -412,7 +418,10 @@ impl SegmentTracker {
         let mut stamped = BytesMut::from(mem::take(bytes));
         stamped[trailer_pos..].copy_from_slice(&trailer.encode(&header));
         *bytes = stamped.freeze();
-        Some((SortedSegment { header, trailer }, Some(bytes.clone())))
+        Some(StampedSegment {
+            sorted: SortedSegment { header, trailer },
+            bytes: Some(bytes.clone()),
+        })
     }
 
     /// Returns the segment list with the frozen segment appended.
@@ -444,7 +453,8 @@ mod tests {
 
     #[test]
     fn covering_ranges_include_few_extra_objects() {
-        let objects = [(1, 1), (1, 2), (1, 4), (1, 90), (2, 91)].into();
+        let objects = [(1, 1), (1, 2), (1, 4), (1, 90), (2, 91)];
+        let objects = objects.map(|(instance, number)| DataObjectId { instance, number }).into();
         let ranges = |max_ranges| {
             let ranges = DataObjectRange::covering(&objects, max_ranges);
             ranges.iter().map(|range| (range.instance, range.first, range.last)).collect::<Vec<_>>()

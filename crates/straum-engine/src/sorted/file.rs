@@ -7,9 +7,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::format::{
-    CHUNK_ROW_BYTES, ChunkRow, HEADER_BYTES, INDEX_ENTRY_BYTES, LogRow, LogRowIter,
-    SLOTS_PER_BLOCK, SortedHeader, SortedTrailer, StoredChunk, TRAILER_BYTES, WalChunk, block_crc,
-    read_chunk, read_index_entry,
+    CHUNK_ROW_BYTES, ChunkRow, HEADER_BYTES, INDEX_ENTRY_BYTES, IndexEntry, LogRow, LogRowIter,
+    SLOTS_PER_BLOCK, STATE_BLOCK_HEADER_BYTES, SortedHeader, SortedTrailer, StoredChunk,
+    TRAILER_BYTES, WalChunk, block_crc, read_chunk,
 };
 use super::retained_wal::RetainedWalSegment;
 use super::state_items::restore_items;
@@ -147,7 +147,8 @@ impl SortedSegment {
 
         // Returns the end of a row block, if the index entry at `at` in the tail points to it.
         let block_end = |at: usize, number: u32| {
-            let (pos, size_bytes) = read_index_entry(tail.get(at..)?.first_chunk()?)?;
+            let IndexEntry { pos, size_bytes } =
+                IndexEntry::decode(tail.get(at..)?.first_chunk()?)?;
             let end =
                 pos.checked_add(size_bytes.into()).filter(|end| *end <= tail_pos + at as u64)?;
             let mut block = Vec::new();
@@ -239,8 +240,16 @@ pub(crate) struct LogInSegment {
     retained_wal_bytes: u64,
 }
 
-/// The name, slot and location of each log in a row block.
-pub(crate) type Rows = Vec<(String, u32, LogInSegment)>;
+/// A decoded row of a row block.
+#[derive(Clone, Debug)]
+pub(crate) struct NamedRow {
+    pub(crate) name: String,
+    pub(crate) slot: u32,
+    pub(crate) log: LogInSegment,
+}
+
+/// The rows of a row block, in slot order.
+pub(crate) type Rows = Vec<NamedRow>;
 
 /// A sorted segment that is open for reading.
 #[derive(Debug)]
@@ -308,8 +317,8 @@ impl<T: ReadFile> SegmentReader<T> {
         let entry_pos = trailer.index_pos + u64::from(number) * INDEX_ENTRY_BYTES as u64;
         let mut entry = [0; INDEX_ENTRY_BYTES];
         self.read_at(entry_pos, &mut entry)?;
-        let (pos, size_bytes) =
-            read_index_entry(&entry).ok_or_else(|| self.corruption_error(entry_pos))?;
+        let IndexEntry { pos, size_bytes } =
+            IndexEntry::decode(&entry).ok_or_else(|| self.corruption_error(entry_pos))?;
         let end = pos.saturating_add(size_bytes.into());
         if (size_bytes as usize) < CRC_BYTES || end > trailer.state_pos {
             return Err(self.corruption_error(entry_pos));
@@ -324,10 +333,7 @@ impl<T: ReadFile> SegmentReader<T> {
     }
 
     /// Decodes a row block into the name, slot and location of each log.
-    pub(crate) fn decode_rows(
-        &self,
-        block: &RowBlock,
-    ) -> Result<Vec<(String, u32, LogInSegment)>, ReadError> {
+    pub(crate) fn decode_rows(&self, block: &RowBlock) -> Result<Rows, ReadError> {
         let corruption_error = || self.corruption_error(block.pos);
         let rows: Vec<LogRow<'_>> = LogRowIter::new(block.number, &block.bytes, self.sorted.header)
             .collect::<Option<_>>()
@@ -338,7 +344,8 @@ impl<T: ReadFile> SegmentReader<T> {
         let locate_log = |row: LogRow<'_>| {
             let byte_range = pos..pos + row.payload_section_bytes;
             pos = byte_range.end;
-            (row.name.to_owned(), row.slot, LogInSegment::from_row(&row, byte_range))
+            let log = LogInSegment::from_row(&row, byte_range);
+            NamedRow { name: row.name.to_owned(), slot: row.slot, log }
         };
         Ok(rows.into_iter().map(locate_log).collect())
     }
@@ -365,8 +372,8 @@ impl<T: ReadFile> SegmentReader<T> {
         let Some(row) = found else { return Ok(None) };
         let end = block.pos.checked_sub(trailing_bytes);
         let start = end.and_then(|end| end.checked_sub(row.payload_section_bytes));
-        let byte_range = start.zip(end).ok_or_else(|| self.corruption_error(block.pos))?;
-        Ok(Some(LogInSegment::from_row(&row, byte_range.0..byte_range.1)))
+        let (start, end) = start.zip(end).ok_or_else(|| self.corruption_error(block.pos))?;
+        Ok(Some(LogInSegment::from_row(&row, start..end)))
     }
 
     /// Reads about `max_bytes` of a log's chunks, starting at the one that contains offset `from`,
@@ -649,7 +656,8 @@ impl<T: ReadFile> SegmentReader<T> {
                 pos,
             })
         };
-        let locations = bytes.as_chunks().0.iter().map(decode_row).collect::<Option<_>>();
+        let (rows, _) = bytes.as_chunks();
+        let locations = rows.iter().map(decode_row).collect::<Option<_>>();
         locations.ok_or_else(|| self.corruption_error(pos(numbers.start)))
     }
 
@@ -685,15 +693,16 @@ impl<T: ReadFile> SegmentReader<T> {
         let SortedSegment { header, trailer } = &self.sorted;
         let mut pos = trailer.state_pos;
         while pos < trailer.index_pos {
-            let mut block_header = [0; 8];
+            let mut block_header = [0; STATE_BLOCK_HEADER_BYTES];
             self.read_at(pos, &mut block_header)?;
-            let (length, crc) = block_header.split_at(4);
+            let (length, crc) = block_header.split_at(size_of::<u32>());
             let length = length.first_chunk().copied().map_or(0, u32::from_le_bytes);
-            let end = (pos + 8).saturating_add(length.into());
+            let start = pos + STATE_BLOCK_HEADER_BYTES as u64;
+            let end = start.saturating_add(length.into());
             if end > trailer.index_pos {
                 return Err(self.corruption_error(pos));
             }
-            let items = self.read(pos + 8..end)?;
+            let items = self.read(start..end)?;
             let is_intact =
                 crc == header.journal_id.checksum(&[header.first_position], &items).to_le_bytes();
             if !is_intact || restore_items(&items, header.base_time_ms, state).is_none() {

@@ -46,6 +46,9 @@ const CHUNK_ROW_CRC_POS: usize = CHUNK_ROW_BYTES - CRC_BYTES;
 
 pub(crate) const INDEX_ENTRY_BYTES: usize = 12;
 
+/// The size of a state block's length and checksum.
+pub(crate) const STATE_BLOCK_HEADER_BYTES: usize = size_of::<u32>() + CRC_BYTES;
+
 /// The number of slots per row block.
 pub(crate) const SLOTS_PER_BLOCK: u32 = 64;
 
@@ -220,17 +223,23 @@ pub(crate) struct LogRow<'a> {
     pub(crate) retained_wal_bytes: u64,
 }
 
-/// Appends a row to its block. `previous` is the slot and id of the preceding row.
+/// The preceding row of a block. A row's slot and log id are encoded relative to it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PreviousRow {
+    pub(crate) slot: u32,
+    pub(crate) log_id: u64,
+}
+
+/// Appends a row to its block.
 pub(crate) fn put_row(
     row: &LogRow<'_>,
-    previous: Option<(u32, u64)>,
+    previous: Option<PreviousRow>,
     header: &SortedHeader,
     out: &mut Vec<u8>,
 ) {
-    let (next_slot, previous_id) = match previous {
-        Some((slot, id)) => (slot + 1, id),
-        None => (row.slot - row.slot % SLOTS_PER_BLOCK, 0),
-    };
+    let first_slot_of_block = row.slot - row.slot % SLOTS_PER_BLOCK;
+    let next_slot = previous.map_or(first_slot_of_block, |previous| previous.slot + 1);
+    let previous_id = previous.map_or(0, |previous| previous.log_id);
     let LogSummary { id, start_offset, start_bytes, next_offset, end_bytes, max_time_ms } =
         row.summary;
 
@@ -341,15 +350,23 @@ pub(crate) fn block_crc(header: &SortedHeader, block: u32, rows: &[u8]) -> u32 {
     header.journal_id.checksum(&[header.first_position, block.into()], rows)
 }
 
-/// Appends an index entry: the byte position and size of a row block.
-pub(crate) fn put_index_entry(pos: u64, size_bytes: u32, out: &mut Vec<u8>) {
-    out.extend_from_slice(&pos.to_le_bytes());
-    out.extend_from_slice(&size_bytes.to_le_bytes());
+/// The location of a row block in its file.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct IndexEntry {
+    pub(crate) pos: u64,
+    pub(crate) size_bytes: u32,
 }
 
-pub(crate) fn read_index_entry(bytes: &[u8; INDEX_ENTRY_BYTES]) -> Option<(u64, u32)> {
-    let mut reader = ByteReader(bytes);
-    Some((reader.u64()?, reader.u32()?))
+impl IndexEntry {
+    pub(crate) fn encode(self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.pos.to_le_bytes());
+        out.extend_from_slice(&self.size_bytes.to_le_bytes());
+    }
+
+    pub(crate) fn decode(bytes: &[u8; INDEX_ENTRY_BYTES]) -> Option<Self> {
+        let mut reader = ByteReader(bytes);
+        Some(Self { pos: reader.u64()?, size_bytes: reader.u32()? })
+    }
 }
 
 /// An entry of a log's chunk index.
@@ -469,7 +486,7 @@ pub(crate) fn read_chunk(bytes: &[u8], header: &SortedHeader, log_id: u64) -> Op
     let time_ms = reader.timestamp_from_delta(header.base_time_ms)?;
     let ChunkCounts { offsets: count, payloads, bytes: payload_bytes } = counts;
     if payloads > 0 {
-        return Chunk::from_frames(first_offset, start_bytes, time_ms, counts, reader.0)
+        return Chunk::from_frames(first_offset, start_bytes, time_ms, counts, reader.remaining())
             .map(StoredChunk::Inline);
     }
 

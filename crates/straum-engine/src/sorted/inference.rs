@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use super::file::{Rows, SortedSegment};
+use super::file::{NamedRow, Rows, SortedSegment};
 use super::merging::LogStartLookup;
 use crate::errors::ReadError;
 use crate::files::Directory;
@@ -17,7 +17,8 @@ use crate::files::Directory;
 pub(crate) fn infer_dead_rows(
     files: &impl Directory,
     segments: &[Arc<SortedSegment>],
-    (index, block): (usize, u32),
+    index: usize,
+    block: u32,
     starts: &LogStartLookup<'_>,
 ) -> Option<Rows> {
     let (earlier, [unreadable, later @ ..]) = segments.split_at_checked(index)? else {
@@ -27,16 +28,18 @@ pub(crate) fn infer_dead_rows(
     // Without an earlier row, the gap extends back to the log's start offset. It is then dead only
     // if the log has nothing live before it either, and so needs no row.
     let before = nearest_rows(files, earlier.iter().rev(), block).unwrap_or_default();
-    for (_, slot, row) in &after {
-        let id = row.summary.id;
-        let Some((start_offset, _)) = starts(*slot, id) else { continue };
-        let previous = before.iter().find(|(_, _, previous)| previous.summary.id == id);
-        let gap_start = previous.map_or(0, |(_, _, previous)| previous.summary.next_offset);
-        if id < unreadable.trailer.next_log_id && row.first_offset > gap_start.max(start_offset) {
+    for NamedRow { slot, log, .. } in &after {
+        let id = log.summary.id;
+        let Some(start) = starts(*slot, id) else { continue };
+        let previous = before.iter().find(|previous| previous.log.summary.id == id);
+        let gap_start = previous.map_or(0, |previous| previous.log.summary.next_offset);
+        if id < unreadable.trailer.next_log_id && log.first_offset > gap_start.max(start.offset) {
             return None;
         }
     }
-    Some(before.into_iter().map(|(name, slot, row)| (name, slot, row.without_payloads())).collect())
+    Some(
+        before.into_iter().map(|row| NamedRow { log: row.log.without_payloads(), ..row }).collect(),
+    )
 }
 
 /// Returns the rows of the first segment in which the block is not corrupt.

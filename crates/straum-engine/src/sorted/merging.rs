@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
-use super::file::{LogInSegment, Rows, SegmentReader, SortedSegment};
+use super::file::{LogInSegment, NamedRow, Rows, SegmentReader, SortedSegment};
 use super::format::{SortedHeader, SortedTrailer};
 use super::writer::{SegmentTotals, SegmentWriter};
 use crate::chunk::Chunk;
@@ -13,15 +13,29 @@ use crate::errors::ReadError;
 use crate::files::{Directory, ReadFile};
 use crate::offset::Offset;
 use crate::state::State;
+use crate::state::log::Log;
 
-/// A function that maps a log's slot and id to its start offset and the total size of the payloads
-/// before that offset. It returns `None` if the log has been deleted.
-pub(crate) type LogStartLookup<'a> = dyn Fn(u32, u64) -> Option<(Offset, u64)> + 'a;
+/// Where a log's retained payloads start.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LogStart {
+    pub(crate) offset: Offset,
+    /// The total size of the payloads before `offset`.
+    pub(crate) bytes: u64,
+}
 
-pub(crate) fn log_start_lookup(state: &State) -> impl Fn(u32, u64) -> Option<(Offset, u64)> {
+impl LogStart {
+    pub(crate) fn of(log: &Log) -> Self {
+        Self { offset: log.start_offset(), bytes: log.start_bytes() }
+    }
+}
+
+/// A function that maps a log's slot and id to its start, or to `None` if the log has been deleted.
+pub(crate) type LogStartLookup<'a> = dyn Fn(u32, u64) -> Option<LogStart> + 'a;
+
+pub(crate) fn log_start_lookup(state: &State) -> impl Fn(u32, u64) -> Option<LogStart> {
     |slot, id| {
         let (_, log) = state.logs.get_by_slot(slot).filter(|(_, log)| log.id == id)?;
-        Some((log.start_offset(), log.start_bytes()))
+        Some(LogStart::of(log))
     }
 }
 
@@ -59,10 +73,27 @@ pub(crate) struct SegmentMerge<T> {
 struct MergedLog {
     slot: u32,
     name: String,
-    parts: VecDeque<(usize, LogInSegment)>,
+    /// Oldest first.
+    parts: VecDeque<LogPart>,
     is_started: bool,
     /// The next offset to write.
     from: u64,
+}
+
+/// A log's row in one source segment.
+#[derive(Debug)]
+struct LogPart {
+    /// The index of the source segment.
+    source: usize,
+    row: LogInSegment,
+}
+
+/// A byte position in one of the source segments.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SourcePosition {
+    /// The index of the source segment.
+    pub(crate) source: usize,
+    pub(crate) pos: u64,
 }
 
 impl<T: ReadFile> SegmentMerge<T> {
@@ -115,12 +146,14 @@ impl<T: ReadFile> SegmentMerge<T> {
         Ok(Some(self.finish(writer)))
     }
 
-    /// Returns the index of the source that is read next, and roughly the byte position in it. Each
-    /// source is read front to back.
-    pub(crate) fn next_read(&self) -> Option<(usize, u64)> {
+    /// Returns roughly where the next read starts. Each source is read front to back.
+    pub(crate) fn next_read(&self) -> Option<SourcePosition> {
         let log = self.logs.front()?;
-        let (source, part) = log.parts.front()?;
-        Some((*source, part.byte_range.start + part.bytes_before(log.from)))
+        let LogPart { source, row } = log.parts.front()?;
+        Some(SourcePosition {
+            source: *source,
+            pos: row.byte_range.start + row.bytes_before(log.from),
+        })
     }
 
     /// Writes the next part of the current log. Returns `false` if there is no current log.
@@ -135,9 +168,9 @@ impl<T: ReadFile> SegmentMerge<T> {
             log.is_started = true;
             log.begin_log(starts, writer);
         }
-        if let Some((source, log_in_segment)) = log.parts.front() {
+        if let Some(LogPart { source, row }) = log.parts.front() {
             let source = self.sources[*source].reader()?;
-            let chunks = source.read_chunks(log_in_segment, log.from, 1)?;
+            let chunks = source.read_chunks(row, log.from, 1)?;
             let next = chunks.last().map(Chunk::next_offset);
             let trim = |chunk: Chunk| match chunk.seek(log.from) {
                 from if from.pos == 0 => chunk,
@@ -146,7 +179,7 @@ impl<T: ReadFile> SegmentMerge<T> {
             let live = chunks.into_iter().filter(|chunk| chunk.next_offset() > log.from);
             live.map(trim).flat_map(transform).for_each(|chunk| writer.push_chunk(&chunk, None));
             match next {
-                Some(next) if log.from < next && next < log_in_segment.summary.next_offset => {
+                Some(next) if log.from < next && next < row.summary.next_offset => {
                     log.from = next;
                 }
                 next => {
@@ -182,18 +215,17 @@ impl<T: ReadFile> SegmentMerge<T> {
 
         // A log that the newest source lacks was deleted before that source was written.
         let mut logs: VecDeque<MergedLog> = VecDeque::new();
-        for (name, slot, log_in_segment) in read_rows(last)? {
-            let Some((from, _)) = starts(slot, log_in_segment.summary.id) else { continue };
-            let parts = VecDeque::from([(last, log_in_segment)]);
-            logs.push_back(MergedLog { slot, name, parts, is_started: false, from });
+        for NamedRow { name, slot, log: row } in read_rows(last)? {
+            let Some(start) = starts(slot, row.summary.id) else { continue };
+            let parts = VecDeque::from([LogPart { source: last, row }]);
+            logs.push_back(MergedLog { slot, name, parts, is_started: false, from: start.offset });
         }
         for source in (0..last).rev() {
-            for (_, slot, log_in_segment) in read_rows(source)? {
-                let is_same_log = |log: &&mut MergedLog| {
-                    log.slot == slot && log.id() == log_in_segment.summary.id
-                };
+            for NamedRow { slot, log: row, .. } in read_rows(source)? {
+                let is_same_log =
+                    |log: &&mut MergedLog| log.slot == slot && log.id() == row.summary.id;
                 if let Some(log) = logs.iter_mut().find(is_same_log) {
-                    log.parts.push_front((source, log_in_segment));
+                    log.parts.push_front(LogPart { source, row });
                 }
             }
         }
@@ -222,22 +254,25 @@ impl<T: ReadFile> SegmentMerge<T> {
 
 impl MergedLog {
     fn id(&self) -> u64 {
-        self.parts.back().map_or(0, |(_, log_in_segment)| log_in_segment.summary.id)
+        self.parts.back().map_or(0, |part| part.row.summary.id)
     }
 
     fn begin_log<W>(&mut self, starts: &LogStartLookup<'_>, writer: &mut SegmentWriter<W>) {
-        let (Some((_, first)), Some((_, last))) = (self.parts.front(), self.parts.back()) else {
+        let (Some(first), Some(last)) = (self.parts.front(), self.parts.back()) else {
             return;
         };
-        let mut summary = last.summary;
-        if let Some((start_offset, start_bytes)) = starts(self.slot, summary.id) {
-            summary.start_offset = start_offset.min(summary.next_offset);
-            summary.start_bytes = start_bytes.min(summary.end_bytes);
-            self.from = self.from.max(start_offset); // It may have been truncated since.
+        let mut summary = last.row.summary;
+        if let Some(start) = starts(self.slot, summary.id) {
+            summary.start_offset = start.offset.min(summary.next_offset);
+            summary.start_bytes = start.bytes.min(summary.end_bytes);
+            // The log may have been truncated since its row block was loaded.
+            self.from = self.from.max(start.offset);
         }
-        let offset_count = summary.next_offset - first.first_offset.max(summary.start_offset);
+        let offset_count = summary.next_offset - first.row.first_offset.max(summary.start_offset);
         writer.begin_log(self.slot, &self.name, summary, offset_count);
         // Dead parts are not read, because they may be corrupt.
-        self.parts.retain(|(_, part)| part.chunk_count > 0 && part.summary.next_offset > self.from);
+        self.parts.retain(|LogPart { row, .. }| {
+            row.chunk_count > 0 && row.summary.next_offset > self.from
+        });
     }
 }

@@ -25,7 +25,7 @@ use crate::bytes::{ByteReader, put_bytes, put_timestamp_delta, put_varint};
 use crate::state::committed_offsets::{StoredOffset, split_offset_key};
 use crate::state::compacted_prefix::CompactedPrefix;
 use crate::state::instances::ReplicaInstance;
-use crate::state::producers::{ProducerState, RecentAppend};
+use crate::state::producers::{ProducerKey, ProducerState, RecentAppend};
 use crate::state::shares::{RecordState, ShareLock, SharePartition, ShareRun};
 use crate::state::{Register, State};
 
@@ -63,14 +63,14 @@ pub(crate) fn put_register(name: &str, register: &Register, out: &mut Vec<u8>) {
 }
 
 pub(crate) fn put_producer(
-    (log_id, producer_id): (u64, u64),
+    key: ProducerKey,
     producer: &ProducerState,
     base_time_ms: u64,
     out: &mut Vec<u8>,
 ) {
     out.push(PRODUCER);
-    put_varint(log_id, out);
-    put_varint(producer_id, out);
+    put_varint(key.log_id, out);
+    put_varint(key.producer_id, out);
     put_varint(producer.epoch.into(), out);
     put_timestamp_delta(base_time_ms, producer.time_ms, out);
     put_varint(producer.recent_appends().len() as u64, out);
@@ -203,7 +203,7 @@ fn restore_producer(
     base_time_ms: u64,
     state: &mut State,
 ) -> Option<()> {
-    let key = (reader.varint()?, reader.varint()?);
+    let key = ProducerKey { log_id: reader.varint()?, producer_id: reader.varint()? };
     let epoch = u16::try_from(reader.varint()?).ok()?;
     let time_ms = reader.timestamp_from_delta(base_time_ms)?;
     let count = reader.varint()?;
@@ -225,7 +225,7 @@ mod tests {
     use crate::command::ProducerEpoch;
     use crate::sorted::transaction_item::put_transaction;
     use crate::state::committed_offsets::offset_key;
-    use crate::state::transactions::Transaction;
+    use crate::state::transactions::{Participant, StagedOffset, Transaction, WrittenLog};
 
     #[test]
     fn state_items_round_trip_and_trailing_bytes_are_rejected() {
@@ -236,7 +236,8 @@ mod tests {
         let mut items = Vec::new();
         put_committed_offset(&offset_key("g", "k"), &stored_offset, 100, &mut items);
         put_register("r", &register, &mut items);
-        put_producer((4, 9), &producer, 100, &mut items);
+        let producer_key = ProducerKey { log_id: 4, producer_id: 9 };
+        put_producer(producer_key, &producer, 100, &mut items);
         let prefix =
             CompactedPrefix { log_name: "k\0copies/1".into(), checkpoint: b"n"[..].into() };
         put_compacted_prefix(4, &prefix, &mut items);
@@ -249,9 +250,13 @@ mod tests {
             was_committed: Some(true),
             updated_at_ms: 99,
             started_at_ms: Some(101),
-            participants: [(true, "g".into()), (false, "k".into())].into(),
-            logs: [(3, (4, 5))].into(),
-            staged: [(offset_key("g", "k").into(), (8, stored_offset.clone()))].into(),
+            participants: [Participant::Group("g".into()), Participant::Log("k".into())].into(),
+            logs: [(3, WrittenLog { log_id: 4, first_offset: 5 })].into(),
+            staged: [(
+                offset_key("g", "k").into(),
+                StagedOffset { version: 8, stored: stored_offset.clone() },
+            )]
+            .into(),
         };
         put_transaction("t", &transaction, 100, &mut items);
 
@@ -259,7 +264,7 @@ mod tests {
         restore_items(&items, 100, &mut state).unwrap();
         assert_eq!(state.committed_offsets.get(&*offset_key("g", "k")), Some(&stored_offset));
         assert_eq!(state.registers.get("r"), Some(&register));
-        assert_eq!(state.producers.get(&(4, 9)), Some(&producer));
+        assert_eq!(state.producers.get(&producer_key), Some(&producer));
         assert_eq!(state.compacted_prefixes.get(&4), Some(&prefix));
         assert_eq!(state.transactions.get("t"), Some(&transaction));
 

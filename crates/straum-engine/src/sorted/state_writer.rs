@@ -15,7 +15,8 @@ use super::writer::{SegmentTotals, SegmentWriter};
 use crate::chunk::Chunk;
 use crate::predecessor::JournalEnd;
 use crate::state::State;
-use crate::state::log::{ClosedChunk, LogId};
+use crate::state::log::ClosedChunk;
+use crate::state::producers::ProducerKey;
 
 /// The fixed cost of visiting a log or an item, in bytes of work. It makes a slice of many small
 /// items take as long as a slice of a few large ones.
@@ -29,7 +30,7 @@ pub(crate) struct StateWriter {
     /// The chunks of the current log that remain to be written.
     chunks: VecDeque<ClosedChunk>,
     /// The producers to write, or `None` to write all of them.
-    pub(crate) producers: Option<BTreeSet<(LogId, u64)>>,
+    pub(crate) producers: Option<BTreeSet<ProducerKey>>,
 }
 
 /// The writer's progress. Sections are written in this order.
@@ -40,7 +41,7 @@ enum WriteCursor {
     /// The committed offsets after this key, or from the start.
     CommittedOffsets(Option<Box<[u8]>>),
     Registers(Option<Box<str>>),
-    Producers(Option<(u64, u64)>),
+    Producers(Option<ProducerKey>),
     /// The compacted prefixes after this log id, or from the start.
     CompactedPrefixes(Option<u64>),
     Transactions(Option<Arc<str>>),

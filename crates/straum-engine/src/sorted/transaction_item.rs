@@ -18,7 +18,7 @@ use crate::bytes::{ByteReader, put_bytes, put_timestamp_delta, put_varint};
 use crate::command::transaction_encoding::{put_producer_epoch, read_producer_epoch};
 use crate::state::State;
 use crate::state::committed_offsets::{StoredOffset, split_offset_key};
-use crate::state::transactions::Transaction;
+use crate::state::transactions::{Participant, StagedOffset, Transaction, WrittenLog};
 
 pub(super) const TRANSACTION: u8 = 6;
 
@@ -66,25 +66,25 @@ pub(crate) fn put_transaction(
     }
 
     put_varint(participants.len() as u64, out);
-    for (is_group, name) in participants {
-        out.push((*is_group).into());
-        put_bytes(name.as_bytes(), out);
+    for participant in participants {
+        out.push(matches!(participant, Participant::Group(_)).into());
+        put_bytes(participant.name().as_bytes(), out);
     }
 
     put_varint(logs.len() as u64, out);
-    for (slot, (log_id, first_offset)) in logs {
+    for (slot, WrittenLog { log_id, first_offset }) in logs {
         put_varint((*slot).into(), out);
         put_varint(*log_id, out);
         put_varint(*first_offset, out);
     }
 
     put_varint(staged.len() as u64, out);
-    for (key, (version, stored_offset)) in staged {
+    for (key, StagedOffset { version, stored }) in staged {
         put_bytes(key, out);
         put_varint(*version, out);
-        put_varint(stored_offset.offset, out);
-        put_bytes(&stored_offset.metadata, out);
-        put_timestamp_delta(base_time_ms, stored_offset.time_ms, out);
+        put_varint(stored.offset, out);
+        put_bytes(&stored.metadata, out);
+        put_timestamp_delta(base_time_ms, stored.time_ms, out);
     }
 }
 
@@ -123,10 +123,15 @@ pub(super) fn restore_transaction(
     };
 
     for _ in 0..reader.varint()? {
-        restored.participants.insert((reader.byte()? == 1, reader.string()?.into()));
+        let is_group = reader.byte()? == 1;
+        let name = reader.string()?.into();
+        let participant = if is_group { Participant::Group(name) } else { Participant::Log(name) };
+        restored.participants.insert(participant);
     }
     for _ in 0..reader.varint()? {
-        restored.logs.insert(reader.varint32()?, (reader.varint()?, reader.varint()?));
+        let slot = reader.varint32()?;
+        let written = WrittenLog { log_id: reader.varint()?, first_offset: reader.varint()? };
+        restored.logs.insert(slot, written);
     }
     for _ in 0..reader.varint()? {
         let key = reader.length_prefixed_bytes().filter(|key| split_offset_key(key).is_some())?;
@@ -134,7 +139,8 @@ pub(super) fn restore_transaction(
         let offset = reader.varint()?;
         let metadata = reader.length_prefixed_bytes()?.into();
         let time_ms = reader.timestamp_from_delta(base_time_ms)?;
-        restored.staged.insert(key.into(), (version, StoredOffset { offset, metadata, time_ms }));
+        let stored = StoredOffset { offset, metadata, time_ms };
+        restored.staged.insert(key.into(), StagedOffset { version, stored });
     }
     state.transactions.insert(id.into(), restored);
     Some(())

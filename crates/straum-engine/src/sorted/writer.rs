@@ -7,8 +7,8 @@
 use std::io;
 
 use super::format::{
-    ChunkRow, LogRow, SLOTS_PER_BLOCK, SortedHeader, SortedTrailer, TRAILER_BYTES, block_crc,
-    put_chunk, put_index_entry, put_row,
+    ChunkRow, IndexEntry, LogRow, PreviousRow, SLOTS_PER_BLOCK, SortedHeader, SortedTrailer,
+    TRAILER_BYTES, block_crc, put_chunk, put_row,
 };
 use crate::chunk::{Chunk, WalLocation};
 use crate::files::names::{TEMP_SUFFIX, sorted_segment_name};
@@ -62,8 +62,7 @@ struct OpenLog {
 struct OpenRowBlock {
     number: u32,
     rows: Vec<u8>,
-    /// The slot and the id of the last row.
-    previous: Option<(u32, u64)>,
+    previous: Option<PreviousRow>,
 }
 
 /// The segment-wide values that go into the trailer.
@@ -131,7 +130,7 @@ impl<T> SegmentWriter<T> {
         offset_count: u64,
     ) {
         self.end_blocks_before(slot / SLOTS_PER_BLOCK);
-        debug_assert!(self.block.previous.is_none_or(|(last, _)| last < slot));
+        debug_assert!(self.block.previous.is_none_or(|previous| previous.slot < slot));
         self.log = Some(OpenLog {
             slot,
             name: name.into(),
@@ -201,7 +200,7 @@ impl<T> SegmentWriter<T> {
         };
         let OpenRowBlock { rows, previous, .. } = &mut self.block;
         put_row(&row, *previous, &self.header, rows);
-        *previous = Some((slot, summary.id));
+        *previous = Some(PreviousRow { slot, log_id: summary.id });
     }
 
     fn end_blocks_before(&mut self, block: u32) {
@@ -220,7 +219,8 @@ impl<T> SegmentWriter<T> {
             clippy::cast_possible_truncation,
             reason = "64 rows of at most 64 KiB and 100 bytes"
         )]
-        put_index_entry(pos, (self.current_pos() - pos) as u32, &mut self.index);
+        let size_bytes = (self.current_pos() - pos) as u32;
+        IndexEntry { pos, size_bytes }.encode(&mut self.index);
         self.block.number = number + 1;
     }
 

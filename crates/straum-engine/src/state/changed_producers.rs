@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use super::log::LogId;
+use super::producers::ProducerKey;
 use crate::offset::Position;
 
 /// The maximum number of segments per base. A base's dead payloads cannot be reclaimed while it is
@@ -18,8 +18,7 @@ const MAX_SEGMENTS_PER_BASE: u64 = 64;
 pub(crate) struct ChangedProducers {
     /// The first position of the base.
     pub(crate) base: Position,
-    /// Pairs of log id and producer id.
-    pub(crate) keys: BTreeSet<(LogId, u64)>,
+    pub(crate) keys: BTreeSet<ProducerKey>,
     /// The cumulative cost of the segments since the base, in producers.
     cost: u64,
 }

@@ -45,5 +45,5 @@ pub(crate) fn offset_key(group: &str, log: &str) -> Vec<u8> {
 pub(crate) fn split_offset_key(key: &[u8]) -> Option<(&str, &str)> {
     let mut reader = ByteReader(key);
     let group = reader.string()?;
-    Some((group, str::from_utf8(reader.0).ok()?))
+    Some((group, str::from_utf8(reader.remaining()).ok()?))
 }

@@ -17,18 +17,25 @@ pub(crate) struct CompactedPrefix {
     pub(crate) checkpoint: Box<[u8]>,
 }
 
+/// A compacted prefix, together with the log that holds its payloads.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PrefixLog<'a> {
+    pub(crate) attached: &'a CompactedPrefix,
+    pub(crate) slot: u32,
+    pub(crate) log: &'a Log,
+}
+
 impl State {
-    /// Returns a log's compacted prefix, along with the slot and the log that hold it.
-    pub(crate) fn compacted_prefix(&self, id: LogId) -> Option<(&CompactedPrefix, u32, &Log)> {
-        let prefix = self.compacted_prefixes.get(&id)?;
-        let (slot, log) = self.logs.find(&prefix.log_name)?;
-        Some((prefix, slot, log))
+    /// Returns the compacted prefix of the log with this id.
+    pub(crate) fn compacted_prefix(&self, id: LogId) -> Option<PrefixLog<'_>> {
+        let attached = self.compacted_prefixes.get(&id)?;
+        let (slot, log) = self.logs.find(&attached.log_name)?;
+        Some(PrefixLog { attached, slot, log })
     }
 
     /// Returns the first retained offset of a log, including its compacted prefix.
     pub(crate) fn start_offset(&self, log: &Log) -> Offset {
-        self.compacted_prefix(log.id)
-            .map_or(log.start_offset(), |(_, _, prefix)| prefix.start_offset())
+        self.compacted_prefix(log.id).map_or(log.start_offset(), |prefix| prefix.log.start_offset())
     }
 
     pub(super) fn attach_compacted_prefix(
@@ -76,7 +83,7 @@ impl State {
         let Some(id) = self.logs.get(log_name).map(|log| log.id) else { return Outcome::NotFound };
         let prefix = self
             .compacted_prefix(id)
-            .map(|(attached, _, log)| (attached.log_name.clone(), log.next_offset()));
+            .map(|prefix| (prefix.attached.log_name.clone(), prefix.log.next_offset()));
         let target = match prefix {
             Some((prefix, end)) if before < end => self.logs.get_mut(&prefix),
             Some(_) => {

@@ -2,6 +2,7 @@
 //! which data objects those commit groups refer to.
 
 use std::collections::{BTreeMap, HashMap};
+use std::ops::RangeInclusive;
 
 /// The number of most recently active instances that are tracked. If a commit group of an evicted
 /// instance arrived again, it would be applied twice. The limit is exceeded while an instance has
@@ -26,10 +27,16 @@ pub(crate) struct ReplicaInstance {
     pub(crate) first_object: u64,
 }
 
+#[derive(Debug)]
+struct TrackedInstance {
+    instance: ReplicaInstance,
+    /// The value of `applied_count` at the instance's last activity: its key in `by_activity`.
+    activity: u64,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct InstanceProgressTable {
-    /// All instances by id, each with the value of `applied_count` at its last activity.
-    by_id: HashMap<u64, (ReplicaInstance, u64)>,
+    by_id: HashMap<u64, TrackedInstance>,
     /// Instance ids in order of last activity. Invariant: the same instances as in `by_id`.
     by_activity: BTreeMap<u64, u64>,
     /// The number of commit groups applied.
@@ -40,7 +47,7 @@ pub(crate) struct InstanceProgressTable {
 
 impl InstanceProgressTable {
     pub(crate) fn get(&self, id: u64) -> Option<&ReplicaInstance> {
-        self.by_id.get(&id).map(|(instance, _)| instance)
+        self.by_id.get(&id).map(|tracked| &tracked.instance)
     }
 
     /// Returns all instances, least recently active first.
@@ -53,16 +60,22 @@ impl InstanceProgressTable {
         self.get(id).is_some_and(|instance| instance.last_commit_group >= commit_group)
     }
 
-    /// Marks a commit group as applied. `objects` is the first and last data object that it refers
-    /// to, if any. It need not refer to every object in between.
-    pub(crate) fn mark_applied(&mut self, id: u64, commit_group: u64, objects: Option<(u64, u64)>) {
+    /// Marks a commit group as applied. `objects` runs from the first to the last data object that
+    /// the commit group refers to, if any. It need not refer to every object in between.
+    pub(crate) fn mark_applied(
+        &mut self,
+        id: u64,
+        commit_group: u64,
+        objects: Option<RangeInclusive<u64>>,
+    ) {
         let mut instance =
             self.get(id).copied().unwrap_or(ReplicaInstance { id, ..ReplicaInstance::default() });
         instance.last_commit_group = commit_group;
-        if let Some((first, last)) = objects {
-            instance.first_object =
-                if instance.first_object == 0 { first } else { instance.first_object };
-            instance.last_object = last;
+        if let Some(objects) = objects {
+            if instance.first_object == 0 {
+                instance.first_object = *objects.start();
+            }
+            instance.last_object = *objects.end();
         }
         self.restore(instance);
         self.evict_oldest();
@@ -70,9 +83,9 @@ impl InstanceProgressTable {
 
     pub(crate) fn restore(&mut self, instance: ReplicaInstance) {
         self.applied_count += 1;
-        if let Some((_, activity)) = self.by_id.insert(instance.id, (instance, self.applied_count))
-        {
-            self.by_activity.remove(&activity);
+        let tracked = TrackedInstance { instance, activity: self.applied_count };
+        if let Some(replaced) = self.by_id.insert(instance.id, tracked) {
+            self.by_activity.remove(&replaced.activity);
         }
         self.by_activity.insert(self.applied_count, instance.id);
     }
@@ -94,8 +107,8 @@ impl InstanceProgressTable {
     /// Takes a snapshot of the instances for writing out.
     pub(crate) fn freeze(&mut self) {
         self.frozen = self.iter().copied().collect();
-        for (instance, _) in self.by_id.values_mut() {
-            instance.first_object = 0;
+        for tracked in self.by_id.values_mut() {
+            tracked.instance.first_object = 0;
         }
         self.evict_oldest();
     }
@@ -124,10 +137,10 @@ mod tests {
     #[test]
     fn instance_with_uncovered_objects_is_not_evicted() {
         let mut instances = InstanceProgressTable::default();
-        instances.mark_applied(0, 1, Some((1, 1)));
+        instances.mark_applied(0, 1, Some(1..=1));
         (1..=MAX_INSTANCES as u64).for_each(|id| instances.mark_applied(id, 1, None));
         assert_eq!([0, 1, 2].map(|id| instances.get(id).is_some()), [true, false, true]);
-        instances.mark_applied(1, 1, Some((1, 1)));
+        instances.mark_applied(1, 1, Some(1..=1));
         instances.freeze();
         assert_eq!(instances.by_id.len(), MAX_INSTANCES);
         instances.mark_applied(MAX_INSTANCES as u64 + 1, 1, None);
@@ -137,9 +150,9 @@ mod tests {
     #[test]
     fn freeze_resets_first_referenced_object() {
         let mut instances = InstanceProgressTable::default();
-        instances.mark_applied(7, 1, Some((3, 4)));
+        instances.mark_applied(7, 1, Some(3..=4));
         instances.mark_applied(7, 2, None);
-        instances.mark_applied(7, 3, Some((5, 5)));
+        instances.mark_applied(7, 3, Some(5..=5));
         instances.freeze();
         instances.mark_applied(7, 4, None);
         assert_eq!(
@@ -150,7 +163,7 @@ mod tests {
             instances.get(7),
             Some(&ReplicaInstance { id: 7, last_commit_group: 4, last_object: 5, first_object: 0 })
         );
-        instances.mark_applied(7, 5, Some((6, 7)));
+        instances.mark_applied(7, 5, Some(6..=7));
         assert_eq!(
             instances.get(7),
             Some(&ReplicaInstance { id: 7, last_commit_group: 5, last_object: 7, first_object: 6 })

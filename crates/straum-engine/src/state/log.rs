@@ -200,18 +200,20 @@ impl Log {
         }
     }
 
-    /// Returns the number of frozen closed chunks, and the length of the open chunk's frozen part.
-    fn frozen_chunks_and_open_bytes(&self, epoch: u32) -> (usize, u32) {
+    /// Returns the extent of the frozen part, given the state's current epoch.
+    #[expect(clippy::cast_possible_truncation, reason = "in-memory data is far below 4 GiB")]
+    fn frozen_extent(&self, epoch: u32) -> FrozenExtent {
         if self.frozen.epoch == epoch {
-            (self.frozen.closed_chunks as usize, self.frozen.open_bytes)
-        } else {
-            (self.closed.len(), self.open.end_cursor().pos)
+            return self.frozen;
         }
+        // Nothing has been appended since the freeze, so everything in memory is frozen.
+        let closed_chunks = self.closed.len() as u32;
+        FrozenExtent { epoch, closed_chunks, open_bytes: self.open.end_cursor().pos }
     }
 
     pub(crate) fn frozen_chunks(&self, epoch: u32) -> Vec<ClosedChunk> {
-        let (closed, open_bytes) = self.frozen_chunks_and_open_bytes(epoch);
-        let mut chunks = self.closed[..closed].to_vec();
+        let FrozenExtent { closed_chunks, open_bytes, .. } = self.frozen_extent(epoch);
+        let mut chunks = self.closed[..closed_chunks as usize].to_vec();
         if open_bytes > 0 {
             let boundary = self.open.cursor_at_byte(open_bytes);
             let chunk = Arc::new(self.open.copy_to_chunk(self.open.start_cursor(), boundary));
@@ -222,12 +224,12 @@ impl Log {
 
     /// Returns the log's metadata as of the end of the frozen part.
     pub(crate) fn frozen_summary(&self, epoch: u32) -> LogSummary {
-        let (closed, open_bytes) = self.frozen_chunks_and_open_bytes(epoch);
+        let FrozenExtent { closed_chunks, open_bytes, .. } = self.frozen_extent(epoch);
         let (next_offset, end_bytes) = if open_bytes > 0 {
             let boundary = self.open.cursor_at_byte(open_bytes);
             let next_offset = self.open.first_offset() + u64::from(boundary.offsets);
             (next_offset, self.open.log_bytes_before(&boundary))
-        } else if let Some(next) = self.closed.get(closed) {
+        } else if let Some(next) = self.closed.get(closed_chunks as usize) {
             (next.first_offset(), next.log_byte_range().start)
         } else {
             (self.open.first_offset(), self.open.log_byte_range().start)
@@ -244,8 +246,8 @@ impl Log {
 
     /// Evicts the frozen payloads from memory, once they can be read from a file.
     pub(crate) fn release_frozen(&mut self, epoch: u32) {
-        let (closed, open_bytes) = self.frozen_chunks_and_open_bytes(epoch);
-        self.closed.remove_first(closed);
+        let FrozenExtent { closed_chunks, open_bytes, .. } = self.frozen_extent(epoch);
+        self.closed.remove_first(closed_chunks as usize);
         self.open.truncate_before(self.open.cursor_at_byte(open_bytes));
         self.frozen = FrozenExtent { epoch, closed_chunks: 0, open_bytes: 0 };
     }
@@ -259,7 +261,7 @@ impl Log {
         self.start_offset = start;
 
         let max_evictable = flushing_epoch
-            .map_or(self.closed.len(), |epoch| self.frozen_chunks_and_open_bytes(epoch).0);
+            .map_or(self.closed.len(), |epoch| self.frozen_extent(epoch).closed_chunks as usize);
         let evicted =
             self.closed[..max_evictable].partition_point(|chunk| chunk.next_offset() <= start);
         self.closed.remove_first(evicted);

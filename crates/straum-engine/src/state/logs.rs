@@ -48,7 +48,7 @@ pub(crate) struct LogTable {
     /// The logs deleted while the frozen state is being written, by their slot at the freeze. They
     /// are still written, because recovery replays all commands since the freeze and must see the
     /// state that those commands saw.
-    deleted: BTreeMap<u32, (Box<str>, LogSummary)>,
+    deleted: BTreeMap<u32, DeletedLog>,
     /// The slots of the logs appended to since the last sync started.
     appended: Vec<u32>,
     /// The slots of the logs that the last sync with any appends covers, until they are forgotten.
@@ -76,6 +76,13 @@ pub(crate) struct LogTable {
 /// The most that a sorted segment stores with a payload: a frame header, a chunk header and a chunk
 /// row.
 const MAX_FRAMING_BYTES: u64 = 96;
+
+#[derive(Debug)]
+struct DeletedLog {
+    name: Box<str>,
+    /// The log's metadata as of the freeze.
+    summary: LogSummary,
+}
 
 #[derive(Clone, Copy, Debug)]
 struct WatermarkAdvance {
@@ -279,13 +286,13 @@ impl LogTable {
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<&Log> {
-        Some(self.find(name)?.1)
+        self.find(name).map(|(_, log)| log)
     }
 
     /// Returns the slot and the log with this name.
     pub(crate) fn find(&self, name: &str) -> Option<(u32, &Log)> {
         let slot = self.find_slot(name)?;
-        Some((slot, self.get_by_slot(slot)?.1))
+        self.get_by_slot(slot).map(|(_, log)| (slot, log))
     }
 
     pub(crate) fn get_mut(&mut self, name: &str) -> Option<&mut Log> {
@@ -297,6 +304,11 @@ impl LogTable {
     pub(crate) fn get_by_slot(&self, slot: u32) -> Option<(&str, &Log)> {
         let slot = self.slots.get(slot as usize)?.as_ref()?;
         Some((&self.names[slot.name.range()], &slot.log))
+    }
+
+    /// Returns the name of the log in this slot.
+    pub(crate) fn name_by_slot(&self, slot: u32) -> Option<&str> {
+        self.get_by_slot(slot).map(|(name, _)| name)
     }
 
     pub(crate) fn get_by_slot_mut(&mut self, slot: u32) -> Option<&mut Log> {
@@ -329,7 +341,7 @@ impl LogTable {
 
     /// Returns the names of the compacted prefixes that were never marked as attached.
     pub(super) fn unattached_prefix_names(&self) -> impl Iterator<Item = &str> {
-        self.unattached_prefix_slots.iter().filter_map(|slot| Some(self.get_by_slot(*slot)?.0))
+        self.unattached_prefix_slots.iter().filter_map(|slot| self.name_by_slot(*slot))
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -368,7 +380,8 @@ impl LogTable {
         if let Some(epoch) = flushing_epoch
             && deleted.log.id < self.frozen_next_id
         {
-            self.deleted.insert(slot, (name.into(), deleted.log.frozen_summary(epoch)));
+            let summary = deleted.log.frozen_summary(epoch);
+            self.deleted.insert(slot, DeletedLog { name: name.into(), summary });
         }
 
         self.free_slots.push(Reverse(slot));
@@ -396,7 +409,7 @@ impl LogTable {
 
     /// Returns the log that occupied `slot` at the last freeze, if it has been deleted since.
     pub(crate) fn deleted_since_freeze(&self, slot: u32) -> Option<(&str, LogSummary)> {
-        self.deleted.get(&slot).map(|(name, summary)| (&**name, *summary))
+        self.deleted.get(&slot).map(|deleted| (&*deleted.name, deleted.summary))
     }
 
     /// Clears the logs deleted since the last freeze. Call this once the frozen state has been

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::committed_offsets::{StoredOffset, offset_key};
 use super::compacted_prefix::CompactedPrefix;
 use super::log::LogId;
-use super::producers::ProducerState;
+use super::producers::{ProducerKey, ProducerState};
 use super::shares::SharePartition;
 use super::snapshot_map::Footprint;
 use super::transactions::Transaction;
@@ -145,8 +145,8 @@ impl Footprint<Box<str>> for Register {
     }
 }
 
-impl Footprint<(LogId, u64)> for ProducerState {
-    fn footprint(&self, _: &(LogId, u64)) -> u64 {
+impl Footprint<ProducerKey> for ProducerState {
+    fn footprint(&self, _: &ProducerKey) -> u64 {
         PRODUCER_BYTES
     }
 }
@@ -237,7 +237,8 @@ impl State {
     }
 
     fn has_producer(&self, log: &str, producer_id: u64) -> bool {
-        self.logs.get(log).is_some_and(|log| self.producers.get(&(log.id, producer_id)).is_some())
+        let Some(log) = self.logs.get(log) else { return false };
+        self.producers.get(&ProducerKey { log_id: log.id, producer_id }).is_some()
     }
 
     fn offset_growth(&self, key: &[u8], metadata: &[u8]) -> u64 {
@@ -249,7 +250,9 @@ impl State {
     /// See [`Engine::transaction_growth`](crate::Engine::transaction_growth).
     pub(crate) fn transaction_growth(&self, batch: &WriteBatch) -> TransactionGrowth {
         let mut growth = TransactionGrowth::default();
-        let mut added = [0; 3];
+        let mut added_logs = 0;
+        let mut added_participants = 0;
+        let mut added_offsets = 0;
         let unknown = Transaction::default();
         for command in batch.commands() {
             let id = match command {
@@ -264,32 +267,37 @@ impl State {
             let current = id.and_then(|id| self.transaction(id));
             growth.transaction = current.map(|current| (current.producer.id, current.number));
             let open = current.unwrap_or(&unknown);
-            let (kind, count, bytes) = match command {
-                Command::Append(Append { log, .. })
-                    if self.logs.find_slot(log).is_none_or(|it| !open.logs.contains_key(&it)) =>
-                {
-                    (0, open.logs.len(), TRANSACTION_LOG_BYTES)
+            let has_log = |log: &str| {
+                self.logs.find_slot(log).is_some_and(|slot| open.logs.contains_key(&slot))
+            };
+
+            let item_count = match command {
+                Command::Append(Append { log, .. }) if !has_log(log) => {
+                    growth.bytes += TRANSACTION_LOG_BYTES;
+                    added_logs += 1;
+                    open.logs.len() + added_logs
                 }
                 Command::AddToTransaction { participant, .. }
                     if !open.has_participant(participant) =>
                 {
-                    (1, open.participants.len(), participant_bytes(participant.kind_and_name().1))
+                    growth.bytes += participant_bytes(participant.name());
+                    added_participants += 1;
+                    open.participants.len() + added_participants
                 }
                 Command::StageOffset { group, log, metadata, .. } => {
                     let key = offset_key(group, log);
                     let bytes = staged_bytes(key.len(), metadata.len());
-                    if let Some((_, old)) = open.staged.get(&*key) {
-                        let old_bytes = staged_bytes(key.len(), old.metadata.len());
-                        growth.bytes += bytes.saturating_sub(old_bytes);
+                    if let Some(replaced) = open.staged.get(&*key) {
+                        growth.bytes += bytes.saturating_sub(replaced.memory_bytes(&key));
                         continue;
                     }
-                    (2, open.staged.len(), bytes)
+                    growth.bytes += bytes;
+                    added_offsets += 1;
+                    open.staged.len() + added_offsets
                 }
                 _ => continue,
             };
-            added[kind] += 1;
-            growth.bytes += bytes;
-            growth.item_count = growth.item_count.max(count + added[kind]);
+            growth.item_count = growth.item_count.max(item_count);
         }
         growth
     }

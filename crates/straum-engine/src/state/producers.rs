@@ -3,6 +3,8 @@
 //! The semantics follow Kafka: see KIP-98, "Idempotent producer guarantees". A producer may have up
 //! to five record batches in flight.
 
+use std::ops::RangeInclusive;
+
 use super::State;
 use super::log::LogId;
 use crate::command::encoding::SEQUENCE_MODULUS;
@@ -29,6 +31,20 @@ pub struct LogProducer {
     pub is_transactional: bool,
     /// The first offset of its open transaction in this log, if any.
     pub transaction_start_offset: Option<Offset>,
+}
+
+/// Identifies a producer's state in one log. The producers of a log sort together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ProducerKey {
+    pub(crate) log_id: LogId,
+    pub(crate) producer_id: u64,
+}
+
+impl ProducerKey {
+    /// Returns the range that contains the keys of all producers of a log.
+    pub(crate) fn all_of_log(log_id: LogId) -> RangeInclusive<Self> {
+        Self { log_id, producer_id: 0 }..=Self { log_id, producer_id: u64::MAX }
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -128,7 +144,7 @@ impl State {
     #[inline]
     pub(crate) fn update_producer(
         &mut self,
-        key: (LogId, u64),
+        key: ProducerKey,
         update: impl FnOnce(&mut ProducerState),
     ) {
         if let Some(producer) = self.producers.get_mut(&key) {
@@ -149,7 +165,7 @@ impl State {
         }
     }
 
-    pub(crate) fn remove_producer(&mut self, key: (LogId, u64)) {
+    pub(crate) fn remove_producer(&mut self, key: ProducerKey) {
         if let Some(producer) = self.producers.get(&key) {
             self.producers_by_age.remove(&(producer.age_step(), key));
             self.producers.remove(&key);
@@ -166,7 +182,9 @@ impl State {
         for _ in 0..expiration.max_count {
             let is_due = self.oldest_producer_ms().is_some_and(|ms| ms <= expiration.time_ms);
             let Some(&(_, key)) = self.producers_by_age.first().filter(|_| is_due) else { break };
-            if self.transactional_id(key.1).is_some_and(|id| self.open_transactions.contains(id)) {
+            let transactional_id = self.transactional_id(key.producer_id);
+            if transactional_id.is_some_and(|id| self.open_transactions.contains(id)) {
+                // A producer with an open transaction counts as active now.
                 let time_ms = self.time_ms.max(expiration.time_ms);
                 self.update_producer(key, |producer| producer.time_ms = time_ms);
             } else {
@@ -263,7 +281,7 @@ mod tests {
         assert_eq!(state.producers_by_age, maintained);
         let mut expire = |time_ms, max_count| {
             state.expire_producers(Expiration { time_ms, max_count });
-            state.producers.range(..).map(|((_, id), _)| *id).collect::<Vec<_>>()
+            state.producers.range(..).map(|(key, _)| key.producer_id).collect::<Vec<_>>()
         };
         assert_eq!(expire(2_000, 9), [1, 2, 3, 4]);
         assert_eq!(expire(20_000, 2), [1, 2]);

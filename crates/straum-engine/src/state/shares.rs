@@ -21,13 +21,21 @@ pub struct SharePartition {
     /// The unfinished records, by first offset. Invariant: they are disjoint and below
     /// `next_offset`, and adjacent runs differ.
     runs: BTreeMap<Offset, ShareRun>,
-    /// The session and first offset of each locked run, so that closing a session visits no others.
-    locked: BTreeSet<(u64, Offset)>,
-    /// The number of records in `runs`, and of those that are available.
+    /// An index of the locked runs, so that closing a session visits no other runs.
+    locked: BTreeSet<LockedRun>,
+    /// The number of records in `runs`.
     in_flight: u64,
+    /// The number of available records in `runs`.
     available: u64,
     /// The sum of the runs' [weights](ShareRun::weight).
     weight: u64,
+}
+
+/// The key of a locked run. The runs of a session sort together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct LockedRun {
+    session: u64,
+    first_offset: Offset,
 }
 
 /// Consecutive in-flight records that have the same state.
@@ -73,9 +81,9 @@ impl ShareRun {
         self.offsets.end - self.offsets.start
     }
 
-    fn lock_key(&self) -> Option<(u64, Offset)> {
+    fn lock_key(&self) -> Option<LockedRun> {
         let RecordState::Acquired(lock) = &self.state else { return None };
-        Some((lock.session, self.offsets.start))
+        Some(LockedRun { session: lock.session, first_offset: self.offsets.start })
     }
 
     fn available_count(&self) -> u64 {
@@ -438,9 +446,12 @@ impl State {
                     LockSelector::Session(session) => (session, session),
                     LockSelector::UpTo(_) => (0, u64::MAX),
                 };
-                let candidates = share.locked.range((first, 0)..=(last, Offset::MAX));
-                let held = candidates
-                    .map(|(_, start)| &share.runs[start])
+                let first = LockedRun { session: first, first_offset: 0 };
+                let last = LockedRun { session: last, first_offset: Offset::MAX };
+                let held = share
+                    .locked
+                    .range(first..=last)
+                    .map(|locked| &share.runs[&locked.first_offset])
                     .filter(|run| run.is_locked_by(locks));
                 let held: Vec<_> =
                     held.map(|run| (run.offsets.clone(), Transition::Release)).collect();

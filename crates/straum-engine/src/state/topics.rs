@@ -12,6 +12,7 @@ use std::sync::Arc;
 use super::committed_offsets::split_offset_key;
 use super::memory::participant_bytes;
 use super::shares::InFlightIndex;
+use super::transactions::Participant;
 use super::{Register, State};
 use crate::bytes::ByteReader;
 use crate::command::partition_log::owning_partition;
@@ -35,7 +36,7 @@ impl<'a> StoredTopic<'a> {
         let mut reader = ByteReader(&register.value);
         let id = u128::from_le_bytes(reader.array()?);
         let partitions = reader.u32()?;
-        Some(Self { version: register.version, id, partitions, metadata: reader.0 })
+        Some(Self { version: register.version, id, partitions, metadata: reader.remaining() })
     }
 }
 
@@ -76,11 +77,26 @@ impl<T: Ord> TopicIndex<T> {
 /// name.
 impl TopicIndex<Box<[u8]>> {
     pub(super) fn insert_key(&mut self, key: &[u8]) {
-        self.insert(split_offset_key(key).unwrap_or_default().1, || key.into());
+        let (_, log) = split_offset_key(key).unwrap_or_default();
+        self.insert(log, || key.into());
     }
 
     pub(super) fn remove_key(&mut self, key: &[u8]) {
-        self.remove(split_offset_key(key).unwrap_or_default().1, || key.into());
+        let (_, log) = split_offset_key(key).unwrap_or_default();
+        self.remove(log, || key.into());
+    }
+}
+
+/// A log that was added to the open transaction of a transactional id.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub(super) struct AddedLog {
+    pub(super) transactional_id: Arc<str>,
+    pub(super) log: Box<str>,
+}
+
+impl AddedLog {
+    pub(super) fn new(transactional_id: &Arc<str>, log: &str) -> Self {
+        Self { transactional_id: Arc::clone(transactional_id), log: log.into() }
     }
 }
 
@@ -97,8 +113,7 @@ pub(super) struct TopicIndexes {
     pub(super) in_flight: InFlightIndex,
     /// The keys of `State::staged`.
     pub(super) staged: TopicIndex<Box<[u8]>>,
-    /// Pairs of a transactional id and a log that was added to its open transaction.
-    pub(super) participants: TopicIndex<(Arc<str>, Box<str>)>,
+    pub(super) participants: TopicIndex<AddedLog>,
     /// The memory of all participants and staged offsets.
     pub(super) transaction_bytes: u64,
 }
@@ -176,10 +191,10 @@ impl State {
         for key in self.topics.staged.take(id) {
             self.discard_staged_offsets(&key, RegisterVersion::MAX);
         }
-        for (transactional_id, log) in self.topics.participants.take(id) {
+        for AddedLog { transactional_id, log } in self.topics.participants.take(id) {
             self.topics.transaction_bytes -= participant_bytes(&log);
             if let Some(open) = self.transactions.get_mut(&transactional_id) {
-                open.participants.remove(&(false, log));
+                open.participants.remove(&Participant::Log(log));
             }
         }
         Outcome::Done

@@ -8,13 +8,14 @@ mod tests;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use super::State;
 use super::committed_offsets::{StoredOffset, offset_key};
 use super::log::LogId;
 use super::memory::{participant_bytes, staged_bytes};
+use super::topics::AddedLog;
 use crate::bytes::put_varint;
 use crate::chunk::PayloadLocation;
 use crate::command::{
@@ -46,30 +47,77 @@ pub(crate) struct Transaction {
     pub(crate) started_at_ms: Option<u64>,
     /// The logs and groups that the producer has explicitly added. Producers that get a new epoch
     /// with each transaction add none.
-    pub(crate) participants: BTreeSet<(bool, Box<str>)>,
-    /// The logs that the transaction has written to, by slot: the log id and the transaction's
-    /// first offset.
-    pub(crate) logs: BTreeMap<u32, (LogId, Offset)>,
-    /// The offsets to commit with the transaction, keyed by [`offset_key`]. The version orders
-    /// offsets that different transactions staged for the same key.
-    pub(crate) staged: BTreeMap<Box<[u8]>, (RegisterVersion, StoredOffset)>,
+    pub(crate) participants: BTreeSet<Participant>,
+    /// The logs that the transaction has written to, by slot.
+    pub(crate) logs: BTreeMap<u32, WrittenLog>,
+    /// The offsets to commit with the transaction, keyed by [`offset_key`].
+    pub(crate) staged: BTreeMap<Box<[u8]>, StagedOffset>,
+}
+
+/// The owned form of [`TransactionParticipant`]. A sorted segment stores participants in this
+/// order, logs first.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Participant {
+    Log(Box<str>),
+    Group(Box<str>),
+}
+
+/// A log that an open transaction has written to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct WrittenLog {
+    pub(crate) log_id: LogId,
+    /// The offset of the transaction's first payload in the log.
+    pub(crate) first_offset: Offset,
+}
+
+/// An offset that is committed if its transaction commits.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct StagedOffset {
+    /// Orders the offsets that different transactions have staged for the same key.
+    pub(crate) version: RegisterVersion,
+    pub(crate) stored: StoredOffset,
 }
 
 /// The transactional ids that have staged an offset for one key, by that offset's version. A commit
 /// then visits only the staged offsets that it supersedes.
 pub(super) type StagingOrder = BTreeSet<(RegisterVersion, Arc<str>)>;
 
-fn participant_key(participant: TransactionParticipant<'_>) -> (bool, Box<str>) {
-    let (is_group, name) = participant.kind_and_name();
-    (is_group, name.into())
+impl Participant {
+    pub(crate) fn name(&self) -> &str {
+        let (Self::Log(name) | Self::Group(name)) = self;
+        name
+    }
+
+    /// Returns the name if this is a log.
+    pub(crate) fn log_name(&self) -> Option<&str> {
+        match self {
+            Self::Log(name) => Some(name),
+            Self::Group(_) => None,
+        }
+    }
+}
+
+impl From<TransactionParticipant<'_>> for Participant {
+    fn from(participant: TransactionParticipant<'_>) -> Self {
+        match participant {
+            TransactionParticipant::Log(name) => Self::Log(name.into()),
+            TransactionParticipant::Group(name) => Self::Group(name.into()),
+        }
+    }
+}
+
+impl StagedOffset {
+    /// Estimates the memory of this offset when it is staged under `key`.
+    pub(super) fn memory_bytes(&self, key: &[u8]) -> u64 {
+        staged_bytes(key.len(), self.stored.metadata.len())
+    }
 }
 
 impl Transaction {
     /// Returns the memory of the participants and the staged offsets.
     pub(crate) fn content_bytes(&self) -> u64 {
-        let participants = self.participants.iter().map(|(_, name)| participant_bytes(name));
-        let staged =
-            self.staged.iter().map(|(key, (_, it))| staged_bytes(key.len(), it.metadata.len()));
+        let participants = self.participants.iter().map(Participant::name).map(participant_bytes);
+        let staged = self.staged.iter().map(|(key, staged)| staged.memory_bytes(key));
         participants.chain(staged).sum()
     }
 
@@ -86,7 +134,7 @@ impl Transaction {
     }
 
     pub(super) fn has_participant(&self, participant: TransactionParticipant<'_>) -> bool {
-        self.participants.contains(&participant_key(participant))
+        self.participants.contains(&participant.into())
     }
 
     /// Bumps the epoch, or switches to `new_producer_id` if the epoch is exhausted.
@@ -128,24 +176,41 @@ impl Transaction {
     }
 }
 
+/// Where a transaction began in a log. The transactions of a log sort together, by first offset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct TransactionStart {
+    slot: u32,
+    first_offset: Offset,
+}
+
+impl TransactionStart {
+    /// Returns the range that contains all starts in the log in `slot`, from offset `from` on.
+    fn all_from(slot: u32, from: Offset) -> RangeInclusive<Self> {
+        Self { slot, first_offset: from }..=Self { slot, first_offset: Offset::MAX }
+    }
+}
+
+/// Returns the lowest first offset that `starts` has for the log in `slot`.
+fn first_start<V>(starts: &BTreeMap<TransactionStart, V>, slot: u32) -> Option<Offset> {
+    let (start, _) = starts.range(TransactionStart { slot, first_offset: 0 }..).next()?;
+    (start.slot == slot).then_some(start.first_offset)
+}
+
 /// The offsets that hold back each log's last stable offset: the first offsets of open
 /// transactions, and of transactions whose end is not durable yet. Each map covers all logs,
 /// because almost all logs have no such offset.
 #[derive(Debug, Default)]
 pub(crate) struct UnstableOffsets {
-    /// The transactional ids of open transactions, by slot and first offset.
-    open: BTreeMap<(u32, Offset), Arc<str>>,
-    /// For ended transactions, the number of the last sync that started before the end, by slot and
-    /// first offset.
-    ended: BTreeMap<(u32, Offset), u32>,
+    /// The transactional ids of open transactions.
+    open: BTreeMap<TransactionStart, Arc<str>>,
+    /// For ended transactions, the number of the last sync that started before the end.
+    ended: BTreeMap<TransactionStart, u32>,
 }
 
 impl UnstableOffsets {
     /// Returns the first unstable offset of the log in `slot`.
     pub(crate) fn first_unstable(&self, slot: u32) -> Option<Offset> {
-        let ended = self.ended.range((slot, 0)..).next().map(|(entry_key, _)| *entry_key);
-        let ended = ended.filter(|entry_key| entry_key.0 == slot).map(|(_, first)| first);
-        self.first_open(slot).into_iter().chain(ended).min()
+        self.first_open(slot).into_iter().chain(first_start(&self.ended, slot)).min()
     }
 
     /// Returns the first offsets of the open transactions in the log in `slot`, within `offsets`.
@@ -154,12 +219,13 @@ impl UnstableOffsets {
         slot: u32,
         offsets: Range<Offset>,
     ) -> impl Iterator<Item = Offset> {
-        self.open.range((slot, offsets.start)..(slot, offsets.end)).map(|((_, first), _)| *first)
+        let start_at = |first_offset| TransactionStart { slot, first_offset };
+        let open = self.open.range(start_at(offsets.start)..start_at(offsets.end));
+        open.map(|(start, _)| start.first_offset)
     }
 
     fn first_open(&self, slot: u32) -> Option<Offset> {
-        let (entry_key, _) = self.open.range((slot, 0)..).next()?;
-        (entry_key.0 == slot).then_some(entry_key.1)
+        first_start(&self.open, slot)
     }
 
     /// Returns the number of pairs of an open transaction and a log that it has written to.
@@ -168,13 +234,14 @@ impl UnstableOffsets {
     }
 
     pub(crate) fn begin(&mut self, slot: u32, first_offset: Offset, id: &Arc<str>) {
-        self.open.insert((slot, first_offset), Arc::clone(id));
+        self.open.insert(TransactionStart { slot, first_offset }, Arc::clone(id));
     }
 
     /// Marks a transaction as ended. The end becomes durable with the first sync after `sync`.
     pub(super) fn end(&mut self, slot: u32, first_offset: Offset, sync: u32) {
-        self.open.remove(&(slot, first_offset));
-        self.ended.insert((slot, first_offset), sync);
+        let start = TransactionStart { slot, first_offset };
+        self.open.remove(&start);
+        self.ended.insert(start, sync);
     }
 
     /// Drops the ended transactions that the sync with this number has made durable.
@@ -187,14 +254,15 @@ impl UnstableOffsets {
     /// Removes the log in `slot`, and returns the transactional ids that have an open transaction
     /// in it.
     pub(crate) fn remove_log(&mut self, slot: u32) -> Vec<Arc<str>> {
-        let slot_range = (slot, 0)..=(slot, Offset::MAX);
-        let ended: Vec<_> =
-            self.ended.range(slot_range.clone()).map(|(entry_key, _)| *entry_key).collect();
-        for entry_key in ended {
-            self.ended.remove(&entry_key);
-        }
-        let open: Vec<_> = self.open.range(slot_range).map(|(entry_key, _)| *entry_key).collect();
-        open.iter().filter_map(|entry_key| self.open.remove(entry_key)).collect()
+        self.ended.extract_if(TransactionStart::all_from(slot, 0), |_, _| true).for_each(drop);
+        self.remove_open(slot, 0)
+    }
+
+    /// Removes the open transactions that began in the log in `slot` at offset `from` or later, and
+    /// returns their transactional ids.
+    fn remove_open(&mut self, slot: u32, from: Offset) -> Vec<Arc<str>> {
+        let removed = self.open.extract_if(TransactionStart::all_from(slot, from), |_, _| true);
+        removed.map(|(_, id)| id).collect()
     }
 }
 
@@ -309,11 +377,13 @@ impl State {
         }
         let id = self.interned_id(issuer.transactional_id);
         if let Some(open) = self.get_or_open_transaction(&id)
-            && open.participants.insert(participant_key(participant))
+            && open.participants.insert(participant.into())
         {
-            self.topics.transaction_bytes += participant_bytes(participant.kind_and_name().1);
+            self.topics.transaction_bytes += participant_bytes(participant.name());
             if let TransactionParticipant::Log(log) = participant {
-                self.topics.participants.insert(log, || (id, log.into()));
+                self.topics
+                    .participants
+                    .insert(log, || AddedLog { transactional_id: id, log: log.into() });
             }
         }
         Outcome::Done
@@ -344,7 +414,7 @@ impl State {
             number != 0 && !current.has_participant(TransactionParticipant::Log(append.log));
         let is_in_transaction = |offset| {
             let written = self.logs.find_slot(append.log).and_then(|slot| current.logs.get(&slot));
-            written.is_some_and(|(_, first_offset)| offset >= *first_offset)
+            written.is_some_and(|written| offset >= written.first_offset)
         };
         match current.check_producer(epoch, number) {
             None if let Some(Outcome::Duplicate(offset)) = sequence_outcome
@@ -372,7 +442,7 @@ impl State {
         let Some(id) = self.transactional_ids.get(&producer_id).cloned() else { return };
         let Some(open) = self.get_or_open_transaction(&id) else { return };
         if let Entry::Vacant(entry) = open.logs.entry(slot) {
-            entry.insert((log_id, offset));
+            entry.insert(WrittenLog { log_id, first_offset: offset });
             self.logs.unstable.begin(slot, offset, &id);
         }
     }
@@ -411,14 +481,14 @@ impl State {
         let now_ms = self.time_ms;
         let version = self.last_version;
         let key: Box<[u8]> = offset_key(group, log).into();
-        let stored_offset = StoredOffset { offset, metadata: metadata.into(), time_ms: now_ms };
+        let stored = StoredOffset { offset, metadata: metadata.into(), time_ms: now_ms };
         let id = self.interned_id(issuer.transactional_id);
         if let Some(open) = self.get_or_open_transaction(&id) {
-            let replaced = open.staged.insert(key.clone(), (version, stored_offset));
+            let replaced = open.staged.insert(key.clone(), StagedOffset { version, stored });
             let order = self.staged.entry(key.clone()).or_default();
-            if let Some((old_version, old)) = replaced {
-                order.remove(&(old_version, Arc::clone(&id)));
-                self.topics.transaction_bytes -= staged_bytes(key.len(), old.metadata.len());
+            if let Some(replaced) = replaced {
+                order.remove(&(replaced.version, Arc::clone(&id)));
+                self.topics.transaction_bytes -= replaced.memory_bytes(&key);
             }
             self.topics.transaction_bytes += staged_bytes(key.len(), metadata.len());
             self.topics.staged.insert_key(&key);
@@ -439,9 +509,9 @@ impl State {
             && let Some((_, id)) = order.pop_first()
         {
             if let Some(open) = self.transactions.get_mut(&*id)
-                && let Some((_, old)) = open.staged.remove(key)
+                && let Some(discarded) = open.staged.remove(key)
             {
-                self.topics.transaction_bytes -= staged_bytes(key.len(), old.metadata.len());
+                self.topics.transaction_bytes -= discarded.memory_bytes(key);
             }
         }
         if order.is_empty() {
@@ -477,27 +547,9 @@ impl State {
             ..*current
         };
         if ended.started_at_ms.take().is_some() {
-            self.open_transactions.remove(id);
-            self.topics.transaction_bytes -= ended.content_bytes();
+            self.release_transaction(&interned_id, &mut ended, end);
             ended.number += 1;
             ended.was_committed = Some(end.is_commit);
-            for (_, log) in
-                mem::take(&mut ended.participants).iter().filter(|(is_group, _)| !is_group)
-            {
-                self.topics.participants.remove(log, || (Arc::clone(&interned_id), log.clone()));
-            }
-            for (slot, (log_id, first_offset)) in mem::take(&mut ended.logs) {
-                self.write_transaction_marker(slot, log_id, first_offset, end);
-            }
-            for (key, (version, stored_offset)) in mem::take(&mut ended.staged) {
-                self.resolve_staged_offset(
-                    &interned_id,
-                    &key,
-                    version,
-                    stored_offset,
-                    end.is_commit,
-                );
-            }
         } else {
             ended.was_committed = Some(false);
         }
@@ -510,15 +562,37 @@ impl State {
         Outcome::ProducerAssigned(producer)
     }
 
+    /// Takes the participants, logs and staged offsets out of a transaction that has just ended.
+    /// Appends its markers, and commits or discards its staged offsets.
+    fn release_transaction(
+        &mut self,
+        id: &Arc<str>,
+        ended: &mut Transaction,
+        end: &TransactionEnd<'_>,
+    ) {
+        self.open_transactions.remove(id);
+        self.topics.transaction_bytes -= ended.content_bytes();
+        let participants = mem::take(&mut ended.participants);
+        for log in participants.iter().filter_map(Participant::log_name) {
+            self.topics.participants.remove(log, || AddedLog::new(id, log));
+        }
+        for (slot, written) in mem::take(&mut ended.logs) {
+            self.write_transaction_marker(slot, written, end);
+        }
+        for (key, staged) in mem::take(&mut ended.staged) {
+            self.resolve_staged_offset(id, &key, staged, end.is_commit);
+        }
+    }
+
     /// Appends the control record to a log that the transaction wrote to. On an abort, also adds
     /// the transaction to the log's aborted-transaction index.
     fn write_transaction_marker(
         &mut self,
         slot: u32,
-        log_id: LogId,
-        first_offset: Offset,
+        written: WrittenLog,
         end: &TransactionEnd<'_>,
     ) {
+        let WrittenLog { log_id, first_offset } = written;
         let Some((log_name, _)) =
             self.logs.get_by_slot(slot).filter(|(_, candidate)| candidate.id == log_id)
         else {
@@ -550,16 +624,13 @@ impl State {
         &mut self,
         id: &Arc<str>,
         key: &[u8],
-        version: RegisterVersion,
-        stored_offset: StoredOffset,
+        staged: StagedOffset,
         is_commit: bool,
     ) {
+        let StagedOffset { version, stored } = staged;
         if is_commit {
             self.discard_staged_offsets(key, version);
-            self.put_committed_offset(
-                key.into(),
-                StoredOffset { time_ms: self.time_ms, ..stored_offset },
-            );
+            self.put_committed_offset(key.into(), StoredOffset { time_ms: self.time_ms, ..stored });
         }
         if let Some(order) = self.staged.get_mut(key) {
             order.remove(&(version, Arc::clone(id)));
@@ -593,9 +664,7 @@ impl State {
     /// Makes the open transactions forget the log in `slot` if they began there at offset `from` or
     /// later, and returns their ids. A repair calls this when it discards those payloads.
     pub(crate) fn rewind_transactions(&mut self, slot: u32, from: Offset) -> Vec<Arc<str>> {
-        let began = (slot, from)..=(slot, Offset::MAX);
-        let ids: Vec<_> =
-            self.logs.unstable.open.extract_if(began, |_, _| true).map(|(_, id)| id).collect();
+        let ids = self.logs.unstable.remove_open(slot, from);
         for id in &ids {
             if let Some(open) = self.transactions.get_mut(&**id) {
                 open.logs.remove(&slot);
@@ -614,15 +683,18 @@ impl State {
             } else {
                 self.idle_transactions.insert((current.updated_at_ms, Arc::clone(id)));
             }
-            for (slot, (_, first_offset)) in &current.logs {
-                self.logs.unstable.begin(*slot, *first_offset, id);
+            for (slot, written) in &current.logs {
+                self.logs.unstable.begin(*slot, written.first_offset, id);
             }
-            for (key, (version, _)) in &current.staged {
-                self.staged.entry(key.clone()).or_default().insert((*version, Arc::clone(id)));
+            for (key, staged) in &current.staged {
+                self.staged
+                    .entry(key.clone())
+                    .or_default()
+                    .insert((staged.version, Arc::clone(id)));
                 self.topics.staged.insert_key(key);
             }
-            for (_, log) in current.participants.iter().filter(|(is_group, _)| !is_group) {
-                self.topics.participants.insert(log, || (Arc::clone(id), log.clone()));
+            for log in current.participants.iter().filter_map(Participant::log_name) {
+                self.topics.participants.insert(log, || AddedLog::new(id, log));
             }
         }
     }

@@ -15,7 +15,7 @@ fn append_reaches_all_replicas() {
     for replica in 0..3 {
         assert_eq!(sim.read_log(replica), ["a"]);
     }
-    assert_eq!(sim.append_result(1, 0).unwrap().0, 0);
+    assert_eq!(sim.append_result(1, 0).unwrap().offset, 0);
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn forwarded_group_takes_effect_once_when_announcement_is_lost() {
     assert_eq!(sim.count_sent(Packet::is_forward), 1);
     assert_eq!(sim.read_log(0), ["a", "b"]);
     assert_eq!(sim.read_log(1), ["a", "b"]);
-    assert_eq!(sim.append_result(2, 0).unwrap().0, 1);
+    assert_eq!(sim.append_result(2, 0).unwrap().offset, 1);
 }
 
 #[test]

@@ -45,7 +45,7 @@ fn append_after_idle_takes_one_round_trip() {
         let started_at_ns = sim.now_ns;
         sim.append(usize::from(token % 2 == 0), token, "m");
         sim.advance_ms(10);
-        assert_eq!(sim.append_result(token, started_at_ns).unwrap().1, 2 * HOP_NS);
+        assert_eq!(sim.append_result(token, started_at_ns).unwrap().latency_ns, 2 * HOP_NS);
     }
     // Each append costs a put, its response and an announcement.
     assert_eq!(sim.sent.len(), 30);

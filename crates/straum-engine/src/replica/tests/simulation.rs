@@ -74,8 +74,15 @@ impl Packet {
 
     fn peer_message(&self) -> Option<PeerMessage<'_>> {
         let Self::PeerMessage { bytes, .. } = self else { return None };
-        Some(PeerMessage::decode(bytes).unwrap().1)
+        let (_, message) = PeerMessage::decode(bytes).unwrap();
+        Some(message)
     }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct AppendResult {
+    pub(super) offset: Offset,
+    pub(super) latency_ns: u64,
 }
 
 pub(super) struct Simulation {
@@ -289,14 +296,11 @@ impl Simulation {
         payloads.iter().map(|payload| String::from_utf8(payload.bytes.to_vec()).unwrap()).collect()
     }
 
-    /// Returns the offset that a request was assigned, and its latency measured from `since_ns`.
-    pub(super) fn append_result(
-        &self,
-        token: RequestToken,
-        since_ns: u64,
-    ) -> Option<(Offset, u64)> {
+    /// Returns the result of an append, with its latency measured from `since_ns`.
+    pub(super) fn append_result(&self, token: RequestToken, since_ns: u64) -> Option<AppendResult> {
         let found = self.outcomes.iter().find(|(_, _, candidate, _)| *candidate == token);
-        found.and_then(|(at_ns, _, _, outcome)| Some((outcome.offset()?, at_ns - since_ns)))
+        let (at_ns, _, _, outcome) = found?;
+        Some(AppendResult { offset: outcome.offset()?, latency_ns: at_ns - since_ns })
     }
 
     /// Fills the store with entries and runs from another instance.
@@ -332,6 +336,6 @@ pub(super) fn peer_index(from: usize, to: usize) -> Peer {
 }
 
 fn replica_index(peer: Peer, from: usize) -> usize {
-    let index = peer.0 as usize;
+    let index = peer.index();
     if index < from { index } else { index + 1 }
 }
