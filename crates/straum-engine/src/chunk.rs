@@ -63,10 +63,10 @@ pub(crate) struct Chunk {
     /// The total size of the log's payloads before this chunk.
     start_bytes: u64,
     base_time_ms: u64,
-    /// The cursor at the end of `frames`.
+    /// The cursor at the end of `frames`. Invariant: `end.pos` is the length of `frames`.
     end: ChunkCursor,
     frames: Vec<u8>,
-    /// A sparse index: cursors to some of the frames, in order.
+    /// A sparse index: cursors to some of the frames. Invariant: ascending, and before `end`.
     index: ThinVec<ChunkCursor>,
 }
 
@@ -243,6 +243,7 @@ impl Chunk {
         count: u32,
         time_ms: u64,
     ) {
+        debug_assert!(count > 0, "a count of 0 marks a reference in the encoding");
         debug_assert!(self.can_fit(payload.len(), count));
         debug_assert_eq!(self.end.pos as usize, self.frames.len());
         if self.is_empty() {
@@ -549,6 +550,8 @@ impl Chunk {
         self.start_bytes += u64::from(cursor.bytes);
         self.base_time_ms = cursor.time_ms;
         self.end = self.end.relative_to(&cursor);
+        debug_assert_eq!(self.end.pos as usize, self.frames.len());
+        debug_assert!(self.index.last().is_none_or(|last| last.pos < self.end.pos));
     }
 }
 

@@ -117,8 +117,8 @@ pub(crate) struct DiskStorage<F: FileSystem> {
     wal: Wal<F>,
     cache_policy: PageCachePolicy,
     sorted: Arc<SortedSegments<F>>,
-    /// The job that sorts the segments before the active one. Their payloads are frozen in the
-    /// state.
+    /// The job that sorts the segments before the active one. Invariant: it exists exactly while
+    /// the state is frozen, and no segment is rolled meanwhile.
     sort_job: Option<SortJob<F::File>>,
     /// The size of the transaction markers appended since the active segment was created. They
     /// occupy memory but are not in the segment.
@@ -453,6 +453,7 @@ impl<F: FileSystem> DiskStorage<F> {
     /// This is the only point at which a full disk is recoverable, because nothing has been
     /// attempted except reserving space.
     fn roll_segment(&mut self, state: &mut State, size_bytes: u32) -> Result<(), Rejection> {
+        assert!(self.sort_job.is_none(), "at most two segments may be unsorted");
         self.wal.seal_commit_group();
         let is_direct = self.wal.active_segment().is_some_and(|active| {
             let was_read = self.sorted.take_read_flag();
@@ -474,7 +475,6 @@ impl<F: FileSystem> DiskStorage<F> {
     }
 
     fn start_sort(&mut self, state: &mut State, previous: &ActiveSegment) {
-        assert!(self.sort_job.is_none(), "only one sort may run at a time");
         let header = SortedHeader {
             journal_id: self.wal.journal_id,
             retained_wal_bytes: 0,
@@ -558,6 +558,7 @@ impl<F: FileSystem> DiskStorage<F> {
             self.finish_sync(awaited_ops)?;
         }
         let Some(sort_job) = &mut self.sort_job else { return Ok(()) };
+        debug_assert!(state.flushing_epoch().is_some() || sort_job.is_releasing());
         let slice = sort_job.run_slice(&*self.files, &self.wal_refs, state, slice_bytes);
         if sort_job.is_written() && sort_job.required_ops.is_none() {
             self.seal_deletions(state);

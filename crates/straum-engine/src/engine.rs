@@ -29,7 +29,7 @@ use crate::time::Now;
 pub struct Engine<F: FileSystem = RealFileSystem> {
     state: State,
     storage: Storage<F>,
-    /// The syncs in progress, oldest first.
+    /// The syncs in progress, oldest first. Invariant: their `ops` do not decrease.
     pending_syncs: VecDeque<PendingSync>,
 }
 
@@ -246,6 +246,7 @@ impl<F: FileSystem> Engine<F> {
     /// Same as [`sync`](Self::sync).
     pub fn begin_sync(&mut self) -> Result<Option<WalFlush<F>>, JournalFailure> {
         let (sync, flush) = self.prepare_sync()?;
+        debug_assert!(self.pending_syncs.back().is_none_or(|previous| previous.ops <= sync.ops));
         self.pending_syncs.push_back(sync);
         Ok(flush)
     }

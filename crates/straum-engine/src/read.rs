@@ -292,7 +292,8 @@ impl ReadPlan {
 /// Consecutive payloads of one log, in offset order.
 #[derive(Clone, Debug, Default)]
 pub struct Payloads {
-    /// Stored inline, because most reads return a single slice.
+    /// Stored inline, because most reads return a single slice. Invariant: `None` only if `rest` is
+    /// empty. Each slice starts where the previous slice ends.
     first: Option<ChunkSlice>,
     rest: Vec<ChunkSlice>,
 }
@@ -337,6 +338,7 @@ impl Payloads {
 
     /// Returns whether there are no payloads.
     pub fn is_empty(&self) -> bool {
+        debug_assert!(self.first.is_some() || self.rest.is_empty());
         self.first.is_none()
     }
 

@@ -167,7 +167,8 @@ pub struct Replica {
     applied: AppliedState,
     local_requests: LocalRequestQueue,
     pool: CommitGroupPool,
-    /// This replica's entry for the next position, while it is in flight.
+    /// This replica's entry while it is in flight. Invariant: it is for the first position that is
+    /// not applied.
     proposal: Option<Proposal>,
     fetcher: EntryFetcher,
     runs: EntryRunBuilder,
@@ -1006,6 +1007,8 @@ impl Replica {
     }
 
     fn propose_entry(&mut self, now_ns: u64) {
+        assert!(self.proposal.is_none(), "a replica always puts the same entry at a position");
+        assert!(self.has_entry_capacity(), "an entry must not overwrite an unsorted entry");
         let position = self.applied.next_position();
         let groups = if self.is_capacity_reserved() {
             self.pool.segment_list_updates()
@@ -1013,6 +1016,8 @@ impl Replica {
             let max_bytes = self.profile.max_entry_bytes();
             self.pool.select_for_entry(position, self.local_requests.seal(), max_bytes)
         };
+        assert!(!groups.is_empty(), "an entry without a commit group cannot be decoded");
+
         let time_ms = self.clock_origin_ms.saturating_add(now_ns / MILLISECOND_NS);
         let groups = groups.iter().map(|group| &**group);
         let effects = &self.applied.last_entry_effects();

@@ -55,7 +55,7 @@ pub(crate) struct SortedSegments<F: Directory> {
     bookmarks: Arc<ReadBookmarks>,
     /// Whether payloads were read recently, through this snapshot or an older one.
     was_read: Arc<AtomicBool>,
-    /// Ordered by position.
+    /// Invariant: each segment starts at the position where the previous segment ends.
     segments: Vec<Arc<SortedSegment>>,
     /// An upper bound on the size of a payload in any of the segments.
     max_payload_bytes: u32,

@@ -196,6 +196,7 @@ impl WriteBatch {
 
     /// Returns the commands, without those that violate a limit.
     pub fn commands(&self) -> impl Iterator<Item = Command<'_>> {
+        debug_assert!(self.payloads.last().is_none_or(|last| last.command_index < self.len));
         let mut reader = ByteReader(&self.encoded);
         let mut payloads = self.payloads.iter().peekable();
         (0..self.len).map_while(move |index| {
@@ -226,6 +227,7 @@ impl WriteBatch {
 
     /// Encodes a write batch that has passed [`validate`](Self::validate).
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        debug_assert_eq!(self.rejection, None, "a command that violates a limit is not encoded");
         put_conditions(&self.conditions, self.len, out);
         if self.payloads.is_empty() {
             out.extend_from_slice(&self.encoded);

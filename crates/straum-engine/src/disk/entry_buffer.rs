@@ -15,6 +15,7 @@ pub(super) const HUGE_PAGE_BYTES: usize = 2 * 1024 * 1024;
 #[derive(Debug)]
 pub(super) struct EntryBuffer {
     memory: MmapMut,
+    /// Invariant: at most the length of `memory`.
     size_bytes: usize,
 }
 

@@ -51,7 +51,8 @@ pub(crate) struct SegmentRewriter<T> {
     /// that base is no longer needed.
     has_skipped_base: bool,
     pass: RewritePass<T>,
-    /// What the current pass has found out about each segment that it has scanned.
+    /// What the current pass has found out about each segment that it has scanned. Invariant: it
+    /// never includes the newest segment.
     scanned: Vec<ScannedSegment>,
     /// By slot. Measuring reads a chunk, so passes do that only once after each truncation.
     measured_starts: HashMap<u32, MeasuredStart>,
@@ -458,6 +459,7 @@ impl<T: File> RewriteJob<T> {
         run: Range<usize>,
         segments: &[Arc<SortedSegment>],
     ) -> Result<Self, ReadError> {
+        assert!(run.end < segments.len(), "the newest segment holds the state, and must stay");
         let merge = SegmentMerge::new(files, &segments[run.clone()])?;
         Ok(Self { run, merge, writer: None, written: None })
     }

@@ -42,7 +42,8 @@ pub(crate) struct SortJob<T> {
     /// The number of WAL operations that write the segments being replaced.
     pub(crate) source_ops: u64,
     /// The number of WAL operations that must be durable before the file is swapped in. The file
-    /// stores start offsets, which commands in later segments may have advanced.
+    /// stores start offsets, which commands in later segments may have advanced. Invariant: set
+    /// before the phase is `Install`.
     pub(crate) required_ops: Option<u64>,
 }
 
@@ -142,6 +143,11 @@ impl<T: File> SortJob<T> {
         matches!(self.phase, SortPhase::Done)
     }
 
+    /// Returns whether the file is live, and only the frozen state remains to be released.
+    pub(crate) fn is_releasing(&self) -> bool {
+        matches!(self.phase, SortPhase::Release(_) | SortPhase::Done)
+    }
+
     /// Returns whether the file is completely written but not yet live.
     pub(crate) fn is_written(&self) -> bool {
         self.written.is_some()
@@ -233,6 +239,7 @@ impl<T: File> SortJob<T> {
 
     /// Makes the complete, verified file live.
     fn install(&mut self, files: &impl FileSystem) -> io::Result<Option<SortedSegment>> {
+        assert!(self.required_ops.is_some(), "the commands that the file reflects must be durable");
         let Some(written) = &self.written else { return Ok(None) };
         let sorted = SortedSegment { header: self.header, trailer: written.trailer };
         install_segment(files, &sorted)?;

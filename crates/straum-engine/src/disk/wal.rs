@@ -55,6 +55,7 @@ pub(crate) struct Wal<F: FileSystem> {
     /// would miss the hole that restoring an older file leaves before it.
     sampled_entries: Vec<SampledEntry>,
     /// The write alignment of the active segment, or 1 if writes go through the page cache.
+    /// Invariant: it divides the position and the length of every write.
     block_bytes: usize,
     /// The next write: the `lead_bytes` that precede the entry in its first block, space for the
     /// entry header, and the commands of the open commit group.
@@ -66,7 +67,8 @@ pub(crate) struct Wal<F: FileSystem> {
     /// The time at which the open commit group's commands were applied, in Unix milliseconds.
     commit_group_time_ms: u64,
     ops: Sender<WalOp<F::File>>,
-    /// The total number of operations queued so far.
+    /// The total number of operations queued so far. Invariant: at least the number that the writer
+    /// has completed.
     queued_ops: u64,
     writer: Arc<SharedWalWriter<F>>,
 }
@@ -82,7 +84,7 @@ struct SampledEntry {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ActiveSegment {
     pub(crate) header: WalSegmentHeader,
-    /// The byte position of the next entry.
+    /// The byte position of the next entry. Invariant: at most the segment's size.
     pub(crate) end: u64,
     /// The byte position of the last entry, or `end` if there is none.
     pub(crate) last_entry_pos: u64,
@@ -289,6 +291,7 @@ impl<F: FileSystem> Wal<F> {
     /// # Errors
     /// Returns any file system error.
     pub(crate) fn is_stored(&mut self, files: &F) -> io::Result<bool> {
+        debug_assert!(self.writer.has_completed(self.queued_ops));
         let Some(active) = &self.active else { return Ok(true) };
         let file = files.open(&wal_segment_name(active.header.first_position))?;
         let mut header = [0; SEGMENT_HEADER_BYTES];
@@ -339,6 +342,7 @@ impl<F: FileSystem> Wal<F> {
         let payload = put_command_header(command, &mut self.command_header);
         self.commit_group.push(&self.command_header);
         self.commit_group.push(payload);
+        debug_assert!(self.can_fit(0), "the caller has made room for the command");
         self.active.map_or(0, |active| active.end)
             + (ENTRY_HEADER_BYTES + self.commit_group_bytes()) as u64
     }
@@ -377,6 +381,8 @@ impl<F: FileSystem> Wal<F> {
         if let Some(size_bytes) = zeros_end.and_then(|end| usize::try_from(end - pos).ok()) {
             write.pad(size_bytes);
         }
+        debug_assert!(pos.is_multiple_of(self.block_bytes as u64));
+        debug_assert!(write.bytes().len().is_multiple_of(self.block_bytes));
         self.enqueue(WalOp::WriteEntry(pos, write));
     }
 
@@ -422,6 +428,7 @@ impl<F: FileSystem> Wal<F> {
     /// # Errors
     /// Returns any file system error. Nothing is written afterward.
     pub(crate) fn wait_until_durable(&mut self, ops: u64) -> io::Result<()> {
+        assert!(ops <= self.queued_ops, "only a queued operation can become durable");
         self.writer.run_queued_ops(ops);
         if self.writer.has_completed(ops) {
             return Ok(());

@@ -76,6 +76,7 @@ impl StoredPayload {
     /// # Errors
     /// Returns [`ReadError`] if the read fails. The buffer may have been modified.
     pub fn read(&self, may_wait: bool, buffer: &mut [u8]) -> Result<bool, ReadError> {
+        debug_assert_eq!(buffer.len(), self.size_bytes());
         self.file.read(self.pos, self.crc, may_wait, buffer)
     }
 

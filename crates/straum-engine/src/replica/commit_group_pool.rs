@@ -16,7 +16,8 @@ const MAX_POOL_BYTES: usize = 16 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct CommitGroupPool {
-    /// The commit groups, in arrival order.
+    /// The commit groups, in arrival order. Invariant: at most one per instance, and none that is
+    /// settled once an entry has been applied.
     groups: Vec<PooledCommitGroup>,
 }
 

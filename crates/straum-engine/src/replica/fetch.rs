@@ -30,7 +30,7 @@ const SIZE_DECAY_DIVISOR: usize = 8;
 pub(super) struct EntryFetcher {
     /// Entries that are waiting for earlier entries.
     buffered: BTreeMap<Position, Arc<[u8]>>,
-    /// The total size of the buffered entries.
+    /// Invariant: the total size of the buffered entries.
     buffered_bytes: usize,
     /// The size of the largest recent entry. It decays with each smaller one.
     expected_entry_bytes: usize,

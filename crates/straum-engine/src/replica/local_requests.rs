@@ -31,8 +31,9 @@ pub(super) struct LocalRequestQueue {
     sequence_by_token: HashMap<RequestToken, u64>,
     /// The sequence number of the next request.
     next_sequence: u64,
-    /// The total sizes of `queue` and of `urgent`, in bytes.
+    /// Invariant: the total size of `queue`, in bytes.
     queued_bytes: usize,
+    /// Invariant: the total size of `urgent`, in bytes.
     urgent_bytes: usize,
     sealed: Option<SealedCommitGroup>,
     /// Whether the requests in `queue` have to wait.
@@ -192,10 +193,10 @@ impl LocalRequestQueue {
         for requester in &requesters {
             self.sequence_by_token.remove(&requester.token);
         }
-        debug_assert_eq!(
-            self.queued_bytes,
-            self.queue.values().map(|request| request.body.len()).sum::<usize>()
-        );
+        assert!(!body.is_empty(), "an empty commit group cannot be decoded");
+        debug_assert_eq!(self.queued_bytes, total_bytes(&self.queue));
+        debug_assert_eq!(self.urgent_bytes, total_bytes(&self.urgent));
+
         self.last_number += 1;
         let number = self.last_number;
         let group = CommitGroup { instance: self.instance, number, body: &body };
@@ -231,6 +232,10 @@ impl LocalRequestQueue {
             outcomes.extend(results.map(|outcome| (requester.token, *outcome)));
         }
     }
+}
+
+fn total_bytes(queue: &BTreeMap<u64, QueuedRequest>) -> usize {
+    queue.values().map(|request| request.body.len()).sum()
 }
 
 fn check_room(queued_bytes: usize, body: &[u8]) -> Result<(), Rejection> {

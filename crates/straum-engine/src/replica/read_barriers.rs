@@ -25,6 +25,7 @@ pub(super) enum BarrierReason {
 pub(super) struct ReadBarriers {
     /// The time at which each pending barrier started.
     started_at_ns: HashMap<BarrierReason, u64>,
+    /// Invariant: the same barriers as in `started_at_ns`.
     by_start_time: BTreeSet<(u64, BarrierReason)>,
     /// Positions that were found absent and are not yet reached, each with the start time of the
     /// latest such read.
@@ -74,6 +75,7 @@ impl ReadBarriers {
             self.cancel(reason);
             completed.push(reason);
         }
+        debug_assert_eq!(self.by_start_time.len(), self.started_at_ns.len());
         completed
     }
 

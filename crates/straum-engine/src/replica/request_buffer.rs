@@ -60,9 +60,9 @@ pub(super) struct RequestBuffer {
     flushed: VecDeque<BufferedRequests>,
     /// The number of data objects created so far.
     object_count: u64,
-    /// The total original size of all buffered requests, in bytes.
+    /// Invariant: the total original size of all buffered requests, in bytes.
     buffered_bytes: usize,
-    /// The size that the `flushed` requests will have in the journal, in bytes.
+    /// Invariant: the size that the `flushed` requests will have in the journal, in bytes.
     flushed_bytes: usize,
 }
 

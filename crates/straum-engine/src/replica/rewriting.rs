@@ -260,6 +260,7 @@ impl SegmentRewriteJob {
         range: Range<usize>,
         replacement: Option<ListedSegment>,
     ) -> RewrittenSegments {
+        assert!(range.end < self.list.segments.len(), "replicas start from the newest segment");
         let sources = self.list.segments[range]
             .iter()
             .map(|listed| segment_location(&listed.sorted))

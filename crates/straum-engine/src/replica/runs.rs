@@ -31,6 +31,7 @@ impl EntryRunBuilder {
             self.entries = None;
         }
         if let Some(entries) = &mut self.entries {
+            debug_assert_eq!(entries.len() as u64, position % RUN_ENTRIES, "a run has no gaps");
             entries.push(entry);
         }
     }

@@ -134,6 +134,7 @@ impl Replica {
             // Puts are unconditional, so no two replicas may use the same object key. Take 31
             // random bits.
             generation = (self.latency.rng.next() >> 33) as u32;
+            debug_assert!(generation < GENERATION_LIMIT);
         }
         let frozen = self
             .applied

@@ -158,7 +158,8 @@ pub(crate) struct SegmentList {
     /// Incremented before unlisted segments are deleted, so that a paused replica cannot list a
     /// deleted segment afterwards.
     pub(crate) epoch: u64,
-    /// The segments. Each starts where the previous one ends.
+    /// The segments. Invariant: each starts where the previous segment ends. The list comes from
+    /// storage, so [`decode`](Self::decode) checks this instead of asserting it.
     pub(crate) segments: Vec<ListedSegment>,
 }
 
@@ -221,6 +222,7 @@ pub(crate) struct SegmentTracker {
     /// The size of the encoded `list`.
     pub(crate) list_bytes: usize,
     version: RegisterVersion,
+    /// Invariant: at most one segment is frozen. The next freeze waits until this one is listed.
     frozen: Option<FrozenSegment>,
     /// The position after the frozen entries, or after the sorted entries if nothing is frozen.
     first_position: Position,
@@ -344,6 +346,7 @@ impl SegmentTracker {
         sorted: SortedSegment,
         bytes: Option<Bytes>,
     ) {
+        assert!(self.frozen.is_none(), "only one segment is frozen at a time");
         state.release_all_snapshots();
         let instances = state.instances.frozen.iter();
         let data_objects: Vec<_> = instances.filter_map(DataObjectRange::unsorted_of).collect();

@@ -34,11 +34,14 @@ pub(crate) struct SegmentWriter<T> {
     written_bytes: u64,
     body_crc: crc32fast::Hasher,
     buffer: Vec<u8>,
+    /// The log between `begin_log` and `end_log`.
     log: Option<OpenLog>,
     block: OpenRowBlock,
     index: Vec<u8>,
     payload_section_bytes: u64,
     max_payload_bytes: u32,
+    /// The start of the state section, once the log section has ended. Invariant: no log is written
+    /// after that, and no state item before.
     state_pos: Option<u64>,
     state_block: Vec<u8>,
 }
@@ -129,6 +132,8 @@ impl<T> SegmentWriter<T> {
         summary: LogSummary,
         offset_count: u64,
     ) {
+        assert!(self.log.is_none(), "the previous log must be ended");
+        assert!(self.state_pos.is_none(), "logs precede the state section");
         self.end_blocks_before(slot / SLOTS_PER_BLOCK);
         debug_assert!(self.block.previous.is_none_or(|previous| previous.slot < slot));
         self.log = Some(OpenLog {
@@ -226,12 +231,14 @@ impl<T> SegmentWriter<T> {
 
     /// Ends the log section. `slot_count` includes free slots.
     pub(crate) fn end_log_section(&mut self, slot_count: u32) {
+        assert!(self.log.is_none(), "the last log must be ended");
         self.end_blocks_before(slot_count.div_ceil(SLOTS_PER_BLOCK));
         self.state_pos = Some(self.current_pos());
     }
 
     /// Adds the item that `put` encodes to the state section. Returns whether that filled a block.
     pub(crate) fn push_state_item(&mut self, put: impl FnOnce(u64, &mut Vec<u8>)) -> bool {
+        debug_assert!(self.state_pos.is_some(), "state items follow the log section");
         put(self.header.base_time_ms, &mut self.state_block);
         let is_full = self.state_block.len() >= STATE_BLOCK_BYTES;
         if is_full {
@@ -336,7 +343,7 @@ impl<T: File> SegmentWriter<T> {
     /// # Errors
     /// Returns any file system error.
     pub(crate) fn start_verification(self) -> io::Result<ReadBackVerifier<T>> {
-        debug_assert!(self.buffer.is_empty());
+        assert!(self.buffer.is_empty(), "the whole file must be flushed before it is verified");
         // As in `flush`, an error here is not a recoverable full disk.
         self.file.sync().and_then(|()| self.file.evict_from_cache()).map_err(io::Error::other)?;
         Ok(ReadBackVerifier {

@@ -68,6 +68,7 @@ impl InstanceProgressTable {
         commit_group: u64,
         objects: Option<RangeInclusive<u64>>,
     ) {
+        debug_assert!(!self.is_applied(id, commit_group), "a commit group takes effect once");
         let mut instance =
             self.get(id).copied().unwrap_or(ReplicaInstance { id, ..ReplicaInstance::default() });
         instance.last_commit_group = commit_group;
@@ -88,6 +89,7 @@ impl InstanceProgressTable {
             self.by_activity.remove(&replaced.activity);
         }
         self.by_activity.insert(self.applied_count, instance.id);
+        debug_assert_eq!(self.by_activity.len(), self.by_id.len());
     }
 
     /// Evicts the least recently active instances if there are too many. Skips instances with data

@@ -198,6 +198,9 @@ impl Log {
             full.shrink();
             self.closed.push(ClosedChunk { chunk: Arc::new(full), wal_location });
         }
+        debug_assert!(self.closed.last().is_none_or(|last| {
+            !last.is_empty() && last.next_offset() == self.open.first_offset()
+        }));
     }
 
     /// Returns the extent of the frozen part, given the state's current epoch.
@@ -369,6 +372,7 @@ impl Log {
         from: Offset,
         budget: &mut LogBudget,
     ) -> Payloads {
+        debug_assert!(end <= self.high_watermark, "only durable payloads may be read");
         let mut payloads = Payloads::default();
         let Some(first) = self.chunk_index(from) else { return payloads };
         for ClosedChunk { chunk, .. } in &self.closed[first..] {

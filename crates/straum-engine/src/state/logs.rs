@@ -24,9 +24,9 @@ use crate::predecessor::{LogEnd, extend_append_checksum, log_name_crc};
 #[derive(Debug, Default)]
 pub(crate) struct LogTable {
     slots: Vec<Option<LogSlot>>,
-    /// The free slots. The lowest is reused first, so that slot assignment depends only on the
-    /// commands. It is therefore identical on all replicas of a cluster journal, even after a
-    /// restart.
+    /// The free slots. Invariant: each is `None` in `slots`. The lowest is reused first, so that
+    /// slot assignment depends only on the commands. It is therefore identical on all replicas of a
+    /// cluster journal, even after a restart.
     free_slots: BinaryHeap<Reverse<u32>>,
     by_name: HashTable<NameEntry>,
     /// The slots of partition logs, including hidden logs.
@@ -48,6 +48,8 @@ pub(crate) struct LogTable {
     /// The logs deleted while the frozen state is being written, by their slot at the freeze. They
     /// are still written, because recovery replays all commands since the freeze and must see the
     /// state that those commands saw.
+    ///
+    /// Invariant: empty unless a frozen state is being written.
     deleted: BTreeMap<u32, DeletedLog>,
     /// The slots of the logs appended to since the last sync started.
     appended: Vec<u32>,
@@ -252,6 +254,8 @@ impl LogTable {
     }
 
     fn insert(&mut self, slot: u32, name: &str, log: Log) {
+        assert!(self.slots[slot as usize].is_none(), "a new log needs a free slot");
+        debug_assert_eq!(self.find_slot(name), None, "log names are unique");
         let hash = self.hash(name);
         self.slots[slot as usize] =
             Some(LogSlot { name: NameSpan::intern(&mut self.names, name), log });
@@ -405,6 +409,7 @@ impl LogTable {
         for slot in self.slots.iter_mut().flatten() {
             slot.name = NameSpan::intern(&mut self.names, &names[slot.name.range()]);
         }
+        debug_assert_eq!(self.names.len() as u64, self.name_bytes);
     }
 
     /// Returns the log that occupied `slot` at the last freeze, if it has been deleted since.
@@ -420,6 +425,7 @@ impl LogTable {
 
     /// Freezes all payloads. Returns the size of the large ones, which are also in a WAL segment.
     pub(crate) fn freeze(&mut self) -> u64 {
+        debug_assert!(self.deleted.is_empty(), "the previous frozen state has been written");
         self.epoch += 1;
         self.frozen_next_id = self.next_id;
         self.framed_payload_bytes = 0;
@@ -494,6 +500,7 @@ impl LogTable {
             if let Some(Some(slot)) = self.slots.get_mut(advance.slot as usize)
                 && slot.log.id == advance.id
             {
+                debug_assert!(advance.high_watermark <= slot.log.next_offset());
                 advance.from = mem::replace(&mut slot.log.high_watermark, advance.high_watermark);
             }
         }

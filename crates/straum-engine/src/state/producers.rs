@@ -128,6 +128,7 @@ impl ProducerState {
         offset: Offset,
         time_ms: u64,
     ) {
+        debug_assert!(count > 0, "a count of 0 marks an unused slot");
         if producer.epoch != self.epoch {
             self.recent_appends = Default::default();
         }

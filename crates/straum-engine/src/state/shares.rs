@@ -27,7 +27,8 @@ pub struct SharePartition {
     in_flight: u64,
     /// The number of available records in `runs`.
     available: u64,
-    /// The sum of the runs' [weights](ShareRun::weight).
+    /// The sum of the runs' [weights](ShareRun::weight). Invariant: at least the number of runs,
+    /// and at most `in_flight`.
     weight: u64,
 }
 
@@ -350,6 +351,8 @@ impl SharePartition {
 
     /// Adds a run, and merges it with equal neighbors.
     fn insert(&mut self, mut run: ShareRun) {
+        debug_assert!(!run.offsets.is_empty() && run.offsets.end <= self.next_offset);
+        debug_assert_eq!(self.overlapping(&run.offsets).next(), None, "runs are disjoint");
         self.in_flight += run.count();
         self.available += run.available_count();
         let Range { start, end } = run.offsets;
@@ -373,6 +376,13 @@ impl SharePartition {
         self.weight += run.weight();
         self.locked.extend(run.lock_key());
         self.runs.insert(start, run);
+    }
+
+    /// Returns whether the counters and the index are consistent with the number of runs.
+    fn has_plausible_counts(&self) -> bool {
+        self.available <= self.in_flight
+            && (self.runs.len() as u64..=self.in_flight).contains(&self.weight)
+            && self.locked.len() <= self.runs.len()
     }
 }
 
@@ -500,6 +510,7 @@ impl State {
         let share = self.shares.get_mut(key).ok_or(Outcome::NotFound)?;
         let before = share.weight;
         let result = change(share);
+        debug_assert!(share.has_plausible_counts());
         self.topics.in_flight.update(key, before, share.weight);
         result
     }

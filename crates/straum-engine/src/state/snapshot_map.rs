@@ -44,6 +44,8 @@ pub(crate) struct SnapshotMap<K, V> {
     /// Invariant: empty unless a snapshot exists.
     changes: BTreeMap<K, Option<V>>,
     has_snapshot: bool,
+    /// The number of entries, including the changes. Invariant: that of `base`, unless a snapshot
+    /// exists.
     len: u64,
     /// The total [`Footprint`] of the entries.
     bytes: u64,
@@ -187,6 +189,8 @@ impl<K: Ord + Clone, V: Clone + Footprint<K>> SnapshotMap<K, V> {
     /// Takes a snapshot. At most one may exist at a time.
     pub(crate) fn take_snapshot(&mut self) {
         assert!(!self.has_snapshot, "a snapshot already exists");
+        debug_assert!(self.changes.is_empty());
+        debug_assert_eq!(self.len, self.base.len() as u64);
         self.has_snapshot = true;
     }
 

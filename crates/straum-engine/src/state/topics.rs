@@ -105,6 +105,7 @@ impl AddedLog {
 pub(super) struct TopicIndexes {
     /// The partition count of each topic id.
     partitions: HashMap<u128, u32>,
+    /// Invariant: the sum of `partitions`.
     pub(super) total_partitions: u64,
     /// The keys of `State::committed_offsets`.
     pub(super) committed_offsets: TopicIndex<Box<[u8]>>,
@@ -206,6 +207,10 @@ impl State {
         for (id, partitions) in topics {
             self.topics.set_partitions(id, partitions);
         }
+        debug_assert_eq!(
+            self.topics.total_partitions,
+            self.topics.partitions.values().copied().map(u64::from).sum::<u64>()
+        );
         for (key, _) in self.committed_offsets.iter_from(Box::default()) {
             self.topics.committed_offsets.insert_key(key);
         }

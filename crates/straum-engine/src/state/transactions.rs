@@ -332,6 +332,7 @@ impl State {
 
     /// Replaces the state of a transactional id with one that has no open transaction.
     fn put_transaction(&mut self, id: &str, next: Transaction) {
+        assert!(next.started_at_ms.is_none(), "only an ended transaction is indexed as idle");
         let id = self.interned_id(id);
         if let Some(current) = self.transactions.get(&id) {
             self.idle_transactions.remove(&(current.updated_at_ms, Arc::clone(&id)));

@@ -54,8 +54,8 @@ impl PendingWrite {
 pub(super) struct FileContent {
     /// The bytes that reads see. The length is the file size.
     volatile: Vec<u8>,
-    /// The bytes on disk as of the last fsync. It may be shorter than `volatile`, because the file
-    /// size also needs an fsync to become durable.
+    /// The bytes on disk as of the last fsync. Invariant: no longer than `volatile`. It may be
+    /// shorter, because the file size also needs an fsync to become durable.
     durable: Vec<u8>,
     /// The writes since the last fsync, in order.
     unsynced: Vec<PendingWrite>,
@@ -104,11 +104,13 @@ impl FileContent {
 
     /// Applies a write, which must be within the file's bounds.
     pub(super) fn write(&mut self, write: PendingWrite) {
+        assert!(write.pos + write.bytes.len() <= self.size(), "a write cannot grow a file");
         write.apply(&mut self.volatile);
         self.unsynced.push(write);
     }
 
     pub(super) fn sync(&mut self) {
+        assert!(self.durable.len() <= self.volatile.len(), "a file never shrinks");
         zero_extend(&mut self.durable, self.volatile.len());
         for write in self.unsynced.drain(..) {
             write.apply(&mut self.durable);
