@@ -63,7 +63,7 @@ pub use command::share::{
     DeadLetters, DeliveryRules, LockSelector, MAX_SHARE_MEMBER_BYTES, ShareAction, ShareCommand,
     ShareRanges, Transition,
 };
-pub use command::write_batch::{Condition, WriteBatch};
+pub use command::write_batch::WriteBatch;
 pub use command::{
     Append, COMPACTED_PREFIX, Command, Expiration, MAX_CHECKPOINT_BYTES, MAX_NAME_BYTES,
     MAX_PAYLOAD_BYTES, MAX_VALUE_BYTES, OffsetCommitMode, Outcome, PayloadRef, ProducerEpoch,

@@ -359,7 +359,7 @@ impl Replica {
 
     /// Returns whether the backlog of entries that are not yet in a sorted segment is large enough
     /// that sorting takes priority.
-    pub fn has_sorting_backlog(&self) -> bool {
+    fn has_sorting_backlog(&self) -> bool {
         self.applied.unsorted_entry_count() >= self.retained_entries / SORTING_BACKLOG_DIVISOR
             || self.backlog_segments().without_payloads >= MAX_BACKLOG_SEGMENTS
     }

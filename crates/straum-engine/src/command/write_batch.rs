@@ -17,11 +17,11 @@ use crate::errors::Rejection;
 
 /// A precondition of a [`WriteBatch`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Condition {
+pub(crate) struct Condition {
     /// The register's name, at most [`MAX_NAME_BYTES`].
-    pub register: Box<str>,
+    pub(crate) register: Box<str>,
     /// The version that the register must have; 0 if it must not exist.
-    pub version: RegisterVersion,
+    pub(crate) version: RegisterVersion,
 }
 
 /// The payload of an append that a [`WriteBatch`] holds by reference instead of encoding it.

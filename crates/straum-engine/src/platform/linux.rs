@@ -39,7 +39,7 @@ pub fn preallocate(file: &File, size_bytes: u64) -> io::Result<()> {
 
 /// A short read or an error means that the data is only partly cached, or that the file system does
 /// not support `RWF_NOWAIT`.
-pub fn read_cached_at(file: &File, pos: u64, buffer: &mut [u8]) -> bool {
+pub(crate) fn read_cached_at(file: &File, pos: u64, buffer: &mut [u8]) -> bool {
     let read = || preadv2(file, &mut [IoSliceMut::new(buffer)], pos, ReadWriteFlags::NOWAIT);
     retry_on_intr(read).is_ok_and(|bytes| bytes == buffer.len())
 }
@@ -68,7 +68,7 @@ pub fn evict_from_cache(file: &File, Range { start, end }: Range<u64>) -> io::Re
 
 /// Since version 6.1, Linux reports the alignment that direct I/O requires, or 0 if it is
 /// unsupported (`statx(2)`).
-pub fn enable_direct_io(file: &File) -> Option<usize> {
+pub(crate) fn enable_direct_io(file: &File) -> Option<usize> {
     let stat = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN | StatxFlags::SIZE).ok()?;
     let is_direct = BLOCK_BYTES.is_multiple_of(stat.stx_dio_mem_align)
         && BLOCK_BYTES.is_multiple_of(stat.stx_dio_offset_align)
@@ -77,7 +77,7 @@ pub fn enable_direct_io(file: &File) -> Option<usize> {
     is_direct.then_some(BLOCK_BYTES as usize)
 }
 
-pub fn advise_huge_pages(memory: &MmapMut) {
+pub(crate) fn advise_huge_pages(memory: &MmapMut) {
     memory.advise(memmap2::Advice::HugePage).ok();
 }
 

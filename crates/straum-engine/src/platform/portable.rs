@@ -25,7 +25,7 @@ pub fn preallocate(file: &File, size_bytes: u64) -> io::Result<()> {
 }
 
 /// Fills `buffer` only if that needs no disk I/O, and returns whether it did.
-pub fn read_cached_at(_file: &File, _pos: u64, _buffer: &mut [u8]) -> bool {
+pub(crate) fn read_cached_at(_file: &File, _pos: u64, _buffer: &mut [u8]) -> bool {
     false
 }
 
@@ -41,12 +41,12 @@ pub fn evict_from_cache(_file: &File, _range: Range<u64>) -> io::Result<()> {
 }
 
 /// Makes writes bypass the page cache. Returns the alignment that they then need, in bytes.
-pub fn enable_direct_io(_file: &File) -> Option<usize> {
+pub(crate) fn enable_direct_io(_file: &File) -> Option<usize> {
     None
 }
 
 /// Requests huge pages for an anonymous mapping.
-pub fn advise_huge_pages(_memory: &MmapMut) {}
+pub(crate) fn advise_huge_pages(_memory: &MmapMut) {}
 
 /// Raises a pipe's capacity to at least `size_bytes`.
 pub fn enlarge_pipe(_pipe: &File, _size_bytes: usize) {}
