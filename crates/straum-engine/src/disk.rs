@@ -24,7 +24,7 @@ use std::io;
 use std::sync::Arc;
 
 use self::cache_policy::PageCachePolicy;
-use self::recovery::{RecoveredJournal, recover};
+use self::recovery::{RecoveredJournal, TornTail, recover};
 use self::rewriting::{RewriteLimits, SegmentReplacement, SegmentRewriter};
 use self::sorting::SortJob;
 use self::space::{DiskSpace, WriteClass, only_shrinks_state, shrinks_snapshot};
@@ -152,8 +152,8 @@ pub(crate) struct OpenedJournal<F: FileSystem> {
     pub(crate) storage: DiskStorage<F>,
     /// The state that results from replaying the journal.
     pub(crate) state: State,
-    /// The file and byte position at which a torn tail was truncated, if any.
-    pub(crate) torn_tail: Option<(String, u64)>,
+    /// The torn tail that was truncated, if any.
+    pub(crate) torn_tail: Option<TornTail>,
     /// Whether the journal was newly created.
     pub(crate) created: bool,
 }

@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use crate::disk::recovery::TornTail;
 use crate::disk::{DiskSettings, DiskStorage, MAX_SEGMENT_BYTES};
 use crate::engine::Engine;
 use crate::files::FileSystem;
@@ -32,9 +33,9 @@ pub struct Options {
 pub struct OpenReport {
     /// Whether the journal was newly created.
     pub created: bool,
-    /// The file and byte position at which recovery truncated a torn tail, if a crash left one. As
-    /// far as recovery can tell, nothing in that tail was acknowledged.
-    pub torn_tail: Option<(String, u64)>,
+    /// The torn tail that recovery truncated, if a crash left one. As far as recovery can tell,
+    /// nothing in that tail was acknowledged.
+    pub torn_tail: Option<TornTail>,
 }
 
 impl Default for Options {

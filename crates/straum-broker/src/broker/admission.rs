@@ -111,7 +111,7 @@ impl Reserve {
         temporary: TransactionGrowth,
         free_bytes: u64,
     ) -> bool {
-        let deposit = temporary.transaction.map(|(id, number)| ((id, sender), number));
+        let deposit = temporary.transaction.map(|open| ((open.producer_id, sender), open.number));
         let refund_bytes = deposit.and_then(|(key, number)| match self.deposits.entry(key) {
             Entry::Occupied(ended) if ended.get().0 != number => Some(ended.remove().1),
             _ => None,
@@ -206,7 +206,9 @@ impl Broker {
         let exceeds_limit = |open_bytes| open_bytes + temporary.bytes > MAX_TRANSACTION_BYTES;
         let is_too_large = temporary.bytes > 0
             && exceeds_limit(transaction_bytes)
-            && exceeds_limit(temporary.transaction.map_or(0, |it| engine.transaction_bytes(it.0)));
+            && exceeds_limit(
+                temporary.transaction.map_or(0, |open| engine.transaction_bytes(open.producer_id)),
+            );
         if is_too_large || temporary.item_count > MAX_TRANSACTION_ITEMS {
             return Err(WriteError::TransactionTooLarge);
         }

@@ -36,6 +36,15 @@ use crate::state::State;
 /// A block of zeros, used to overwrite a torn tail and to check the space after the last entry.
 static ZEROS: [u8; 4096] = [0; 4096];
 
+/// The remains of a write that a crash interrupted, at the end of the write-ahead log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TornTail {
+    /// The file name.
+    pub file: String,
+    /// The byte position in the file at which the tail starts.
+    pub byte: u64,
+}
+
 #[derive(Debug)]
 pub(crate) struct RecoveredJournal<F: FileSystem> {
     pub(crate) state: State,
@@ -46,8 +55,8 @@ pub(crate) struct RecoveredJournal<F: FileSystem> {
     pub(crate) end: JournalEnd,
     /// Whether the last entry was replayed, so that the state knows its effects.
     pub(crate) is_end_replayed: bool,
-    /// The file and byte position at which a torn tail was truncated, if any.
-    pub(crate) torn_tail: Option<(String, u64)>,
+    /// The torn tail that was truncated, if any.
+    pub(crate) torn_tail: Option<TornTail>,
     pub(crate) warnings: Vec<String>,
 }
 
@@ -560,10 +569,11 @@ impl<T> LoadedSegment<T> {
         !is_zero(&self.bytes[self.end..])
     }
 
-    /// Returns the file name and byte position of the torn tail, if there is one.
-    fn torn_tail(&self) -> Option<(String, u64)> {
-        self.has_trailing_data()
-            .then(|| (wal_segment_name(self.header.first_position), self.end as u64))
+    fn torn_tail(&self) -> Option<TornTail> {
+        self.has_trailing_data().then(|| TornTail {
+            file: wal_segment_name(self.header.first_position),
+            byte: self.end as u64,
+        })
     }
 }
 

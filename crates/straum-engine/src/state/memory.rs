@@ -60,11 +60,20 @@ pub struct StateSize {
     pub in_flight_records: u64,
 }
 
+/// Identifies one transaction of a producer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NumberedTransaction {
+    /// The producer id.
+    pub producer_id: u64,
+    /// The [transaction number](crate::TransactionState::number).
+    pub number: u64,
+}
+
 /// What a write batch adds to a transaction's memory, until the transaction ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TransactionGrowth {
-    /// The producer id and the number of the transaction, if its transactional id is known.
-    pub transaction: Option<(u64, u64)>,
+    /// The transaction, if its transactional id is known.
+    pub transaction: Option<NumberedTransaction>,
     /// The estimated memory, in bytes.
     pub bytes: u64,
     /// The resulting number of logs, participants or staged offsets. If several of these numbers
@@ -265,7 +274,10 @@ impl State {
                 _ => continue,
             };
             let current = id.and_then(|id| self.transaction(id));
-            growth.transaction = current.map(|current| (current.producer.id, current.number));
+            growth.transaction = current.map(|current| NumberedTransaction {
+                producer_id: current.producer.id,
+                number: current.number,
+            });
             let open = current.unwrap_or(&unknown);
             let has_log = |log: &str| {
                 self.logs.find_slot(log).is_some_and(|slot| open.logs.contains_key(&slot))

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use crate::common::{IDENTITY, ReadPayload, now, options, read_from};
 use straum_engine::files::real::RealFileSystem;
-use straum_engine::{Engine, JournalId, OpenError, OpenReport, Options, ReadError};
+use straum_engine::{Engine, JournalId, OpenError, OpenReport, Options, ReadError, TornTail};
 use tempfile::TempDir;
 
 const SEGMENT_BYTES: u32 = 512;
@@ -241,7 +241,7 @@ fn recovery_truncates_last_entry_torn_at_any_byte() {
         let expected_truncation = if tear_start == last_entry_start {
             None
         } else {
-            Some((FIRST_WAL.to_owned(), last_entry_start as u64))
+            Some(TornTail { file: FIRST_WAL.to_owned(), byte: last_entry_start as u64 })
         };
         assert_eq!(
             (read_log(&engine).unwrap().len(), report.torn_tail),

@@ -33,7 +33,7 @@ use straum_broker::net::tls::TlsAcceptor;
 use straum_console::http::{self, ConsoleOptions};
 use straum_console::listeners::ListenerInfo;
 use straum_engine::replica::JournalProfile;
-use straum_engine::{Now, OpenError, system};
+use straum_engine::{Now, OpenError, TornTail, system};
 use straum_storage::StoreOpenError;
 use straum_storage::cluster_storage::{ClusterStorage, IfEmpty, StorageOpenError, StorageUrls};
 use straum_storage::location;
@@ -215,7 +215,7 @@ fn open_standalone(settings: &Settings, listeners: &[BoundListener]) -> Result<B
         .segment_bytes(settings.memory().segment_bytes());
     let (engine, report) =
         options.open(data_dir).map_err(|error| ServeError::open(&path, error))?;
-    if let Some((file, position)) = &report.torn_tail {
+    if let Some(TornTail { file, byte: position }) = &report.torn_tail {
         warn!(%file, position, "truncated a torn write that a crash left in the write-ahead log");
     }
     Broker::standalone(engine, broker_options(settings, listeners), system::now())

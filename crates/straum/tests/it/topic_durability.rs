@@ -172,9 +172,9 @@ fn classify_recovery(
         }
     };
     let recovered = topic_states(&engine);
-    if let Some((file, _)) = report.torn_tail {
+    if let Some(torn_tail) = report.torn_tail {
         assert!(
-            file == corrupt_file && (recovered == before || recovered == last),
+            torn_tail.file == corrupt_file && (recovered == before || recovered == last),
             "{recovered:?}"
         );
         return "the last entry is truncated as a torn write";
