@@ -5,6 +5,7 @@ use std::io::{BufRead, BufReader, Write};
 
 use maelstrom_kafka::{MAX_LINE_BYTES, Node, REPLY_DEADLINE_NS};
 use serde_json::{Value, json};
+use straum_test_scale::scaled;
 
 use crate::binary;
 
@@ -317,7 +318,7 @@ fn mutated_input_never_crashes_node_or_corrupts_output() {
         json!({"src":"c1","dest":"n1","body":{"type":"commit_offsets","offsets":{"k":0},"msg_id":5}}),
     ];
     let mut rng = fastrand::Rng::with_seed(1);
-    for _ in 0..20_000 {
+    for _ in 0..scaled(20_000) {
         let mut line = lines[rng.usize(..lines.len())].to_string().into_bytes();
         for _ in 0..rng.usize(..4) {
             let index = rng.usize(..line.len());

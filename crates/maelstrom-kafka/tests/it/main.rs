@@ -7,5 +7,6 @@ mod cluster;
 mod harness;
 mod malformed;
 mod process;
+mod seeds;
 mod simulation;
 mod transcripts;

@@ -1,5 +1,4 @@
 //! Runs simulated clusters under every kind of fault. The checker must find no anomalies.
-//! `STRAUM_SEEDS=1000` runs more seeds, and `STRAUM_SEED=17` reproduces one.
 
 use straum_check::checker::Validity;
 use straum_check::fault;
@@ -7,23 +6,13 @@ use straum_check::history::{Operation, Outcome};
 use straum_check::measure::{OperationKind, measure};
 use straum_check::network::LatencyDistribution;
 use straum_check::time::{MILLISECOND, SECOND};
+use straum_test_scale::scaled_up;
 
 use crate::harness::{
     StoreBug, assert_no_anomalies, check_recording, default_settings, random_fault_settings,
     simulate,
 };
-
-fn env_number(name: &str) -> Option<u64> {
-    std::env::var(name).ok()?.parse().ok()
-}
-
-/// Returns the seeds to run: `default_count` of them, unless the environment overrides it.
-fn seeds_to_run(default_count: u64) -> Vec<u64> {
-    match (env_number("STRAUM_SEED"), env_number("STRAUM_SEEDS")) {
-        (Some(seed), _) => vec![seed],
-        (None, count) => (0..count.unwrap_or(default_count)).collect(),
-    }
-}
+use crate::seeds::seeds_to_run;
 
 #[test]
 fn no_anomalies_under_random_faults() {
@@ -43,7 +32,7 @@ const MIN_DETECTIONS: &[(StoreBug, u64)] = &[
 /// Always runs at least the 24 seeds that [`MIN_DETECTIONS`] refers to.
 #[test]
 fn store_bugs_are_detected() {
-    let seeds = 0..env_number("STRAUM_SEEDS").unwrap_or(0).max(24);
+    let seeds = 0..u64::from(scaled_up(24));
     for (bug, min_detections) in MIN_DETECTIONS {
         let detecting_seeds = seeds.clone().filter(|seed| {
             let recording = simulate(&random_fault_settings(*seed), Some(*bug));
