@@ -9,4 +9,5 @@ mod malformed;
 mod process;
 mod seeds;
 mod simulation;
+mod specification;
 mod transcripts;
