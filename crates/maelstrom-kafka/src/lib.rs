@@ -3,6 +3,8 @@
 //! [`Node`] is a state machine that takes lines and the current time and produces lines, so a
 //! simulator can drive many nodes on one thread. [`LineBuffer`] splits input into lines. The binary
 //! (`main.rs`, `serve.rs`) does all reading, writing and waiting.
+//!
+//! The crate's `README.md` explains the solution, and `examples/plain_node.rs` specifies it.
 
 mod cluster;
 mod errors;
