@@ -3,7 +3,7 @@
 
 mod lin_kv;
 mod messages;
-pub(crate) mod pending;
+mod pending;
 
 use straum_engine::replica::{
     Effect, PacingSettings, Peer, Replica, ReplicaFailure, ReplicaSettings,
@@ -18,6 +18,7 @@ use crate::reply::ReplyWriter;
 use crate::request::{NodeIds, RequestBody};
 use lin_kv::LinKvClient;
 use messages::ServerMessage;
+pub use pending::REPLY_DEADLINE_NS;
 use pending::{PendingOperation, PendingRequest, PendingRequests};
 
 /// A cluster node and its replica of the journal.
@@ -77,7 +78,7 @@ impl ClusterNode {
             }
             Some(ServerMessage::Peer(peer, bytes)) => {
                 if let Err(error) = self.replica.handle_message(now_ns, peer, &bytes) {
-                    let id = &self.peers[peer.0 as usize];
+                    let id = self.peer_id(peer);
                     log::warn!(peer:% = id, error:%; "ignored an invalid message from a peer");
                 }
             }
@@ -88,8 +89,8 @@ impl ClusterNode {
         true
     }
 
-    /// Executes or starts a client request. If it only starts, [`drain_output`](Self::drain_output)
-    /// appends the reply once it completes.
+    /// Executes a client request. If the request must wait for `lin-kv`,
+    /// [`drain_output`](Self::drain_output) appends its reply later.
     pub(crate) fn handle_request(
         &mut self,
         now_ns: u64,
@@ -119,8 +120,8 @@ impl ClusterNode {
                 proposed.map_err(|error| RequestError::from_commit_rejection(&error))?;
                 PendingOperation::CommitOffsets
             }
-            // Polls are served from local state, except during startup, when that may be older than
-            // what earlier polls returned.
+            // Polls are served from local state. During startup they wait for a read barrier,
+            // because the state may be older than what polls returned before a restart.
             RequestBody::Poll(offsets) if self.replica.is_ready() => {
                 reply.write_poll_ok(
                     out,
@@ -168,32 +169,40 @@ impl ClusterNode {
         for token in self.pending.remove_expired(now_ns) {
             self.replica.cancel(token);
         }
+
         let ready = self.replica.poll();
         self.timeout_at_ns = ready.timeout_at_ns;
         self.failure = ready.failure;
+
         let outcomes = ready.outcomes.into_iter().map(|(token, outcome)| (token, outcome.offset()));
         let barriers = ready.read_barriers.into_iter().map(|token| (token, None));
         for (token, offset) in outcomes.chain(barriers) {
-            // An offset commit for several keys has several adjacent outcomes. The first one
-            // triggers the reply.
+            // An offset commit for several keys has several adjacent outcomes. The first outcome
+            // triggers the reply, and the others find no pending request.
             if let Some(request) = self.pending.remove(token) {
                 self.write_reply(&request, offset, out);
             }
         }
+
         for effect in ready.effects {
             match effect {
                 Effect::Put { location, bytes } => {
                     self.lin_kv.put(&self.src, location, &bytes, out);
                 }
                 Effect::Get { location } => self.lin_kv.get(now_ns, &self.src, location, out),
-                Effect::SendMessage { peer: Peer(index), bytes } => {
-                    let dest = to_json_string(&self.peers[index as usize]);
+                Effect::SendMessage { peer, bytes } => {
+                    let dest = to_json_string(self.peer_id(peer));
                     messages::write_to_peer(&self.src, &dest, &bytes, out);
                 }
             }
         }
     }
 
+    fn peer_id(&self, Peer(index): Peer) -> &str {
+        &self.peers[index as usize]
+    }
+
+    /// Appends the reply to a completed request. `offset` is the offset that a `send` was assigned.
     fn write_reply(&self, request: &PendingRequest, offset: Option<Offset>, out: &mut Vec<u8>) {
         let engine = self.replica.engine();
         let reply = request.reply_writer(self.src.as_bytes());

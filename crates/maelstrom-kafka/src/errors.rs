@@ -48,7 +48,7 @@ impl RequestError {
     }
 
     /// Converts the engine's rejection of a `commit_offsets`. The error is always indefinite,
-    /// because Maelstrom's checker would treat a definite one as a skipped message.
+    /// because Maelstrom's checker would treat a definite error as a skipped message.
     pub(crate) fn from_commit_rejection(rejection: &Rejection) -> Self {
         Self::new(ErrorCode::Crash, rejection.to_string())
     }

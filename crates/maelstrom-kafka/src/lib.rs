@@ -15,7 +15,7 @@ mod node;
 mod reply;
 mod request;
 
-pub use cluster::pending::REPLY_DEADLINE_NS;
+pub use cluster::REPLY_DEADLINE_NS;
 pub use lines::{Line, LineBuffer, MAX_LINE_BYTES};
 pub use node::Node;
 pub use request::InvalidLine;

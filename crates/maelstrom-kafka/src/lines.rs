@@ -115,6 +115,8 @@ impl LineBuffer {
         self.start = self.end;
     }
 
+    /// Makes space for a read: moves the partial line to the front, and grows the buffer if that
+    /// frees too little. An empty buffer that a long line has grown is replaced by a small buffer.
     fn reserve_read_space(&mut self) {
         debug_assert_eq!(self.scanned, self.end, "unconsumed lines remain");
         if self.discarded_bytes > 0 {

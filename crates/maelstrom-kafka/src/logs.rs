@@ -16,7 +16,7 @@ const MESSAGE_OVERHEAD_BYTES: u64 = 24;
 /// Reads each log from the given offset. Logs with nothing to return are omitted.
 ///
 /// The messages total at most `max_bytes`, except that the very first message may exceed the limit.
-/// Each log gets an equal share, and any unused share passes to the logs after it.
+/// Each log gets an equal portion of the limit, and what a log does not use passes to later logs.
 pub(crate) fn poll_logs<'k, K: AsRef<str>>(
     engine: &Engine,
     offsets: &'k [(K, Offset)],
@@ -25,9 +25,9 @@ pub(crate) fn poll_logs<'k, K: AsRef<str>>(
     let mut budget = ReadBudget::new(max_bytes, MESSAGE_OVERHEAD_BYTES);
     let mut remaining_logs = offsets.len() as u64;
     offsets.iter().filter_map(move |(key, from)| {
-        let share_bytes = budget.remaining_bytes() / remaining_logs;
+        let portion_bytes = budget.remaining_bytes() / remaining_logs;
         remaining_logs -= 1;
-        let read = engine.read(key.as_ref(), *from, share_bytes, &mut budget)?;
+        let read = engine.read(key.as_ref(), *from, portion_bytes, &mut budget)?;
         // All data is in memory, so the read cannot fail.
         Some((key.as_ref(), read.fetch().ok()?))
     })
@@ -36,14 +36,17 @@ pub(crate) fn poll_logs<'k, K: AsRef<str>>(
 /// Returns the commands for a `commit_offsets`. Keys that are too long to be log names have no
 /// messages and are skipped.
 pub(crate) fn commit_commands<'a>(offsets: &'a [(Cow<'_, str>, Offset)]) -> Vec<Command<'a>> {
-    let valid = offsets.iter().filter(|(key, _)| key.len() <= MAX_NAME_BYTES);
-    let commit = |(key, offset): &'a (Cow<'_, str>, Offset)| {
-        let log = &**key;
-        let offset = *offset;
-        let mode = OffsetCommitMode::Advance;
-        Command::CommitOffset { group: GROUP, log, offset, metadata: b"", mode }
-    };
-    valid.map(commit).collect()
+    offsets
+        .iter()
+        .filter(|(key, _)| key.len() <= MAX_NAME_BYTES)
+        .map(|(key, offset)| Command::CommitOffset {
+            group: GROUP,
+            log: key,
+            offset: *offset,
+            metadata: b"",
+            mode: OffsetCommitMode::Advance,
+        })
+        .collect()
 }
 
 /// Returns the committed offset of each key that has one.
@@ -91,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn unused_share_passes_to_later_logs() {
+    fn unused_portion_passes_to_later_logs() {
         let engine = engine_with_logs(&[("a", 1, 76), ("b", 100, 76), ("c", 100, 76)]);
         assert_eq!(
             polled_message_counts(&engine, &[("a", 0), ("b", 0), ("c", 0)], 2_100),

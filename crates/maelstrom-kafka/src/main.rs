@@ -11,6 +11,13 @@ use log::LevelFilter;
 
 use crate::serve::ServeError;
 
+/// The exit codes of failures, as listed in [`LONG_HELP`].
+const EXIT_IO_ERROR: u8 = 1;
+const EXIT_UNREADABLE_JOURNAL: u8 = 5;
+
+/// Large enough for Maelstrom's final polls, which have only seconds to read every log.
+const DEFAULT_MAX_POLL_BYTES: u64 = 4 * 1024 * 1024;
+
 /// A Kafka-style log for Maelstrom's `kafka` workload.
 ///
 /// Reads requests from stdin and writes replies to stdout, one JSON object per line. A single node
@@ -23,7 +30,7 @@ struct Options {
     ///
     /// Each message counts as its size plus 24 bytes. The first available message is always
     /// returned, even if it exceeds the limit.
-    #[arg(long, value_name = "BYTES", default_value_t = 4 * 1024 * 1024)]
+    #[arg(long, value_name = "BYTES", default_value_t = DEFAULT_MAX_POLL_BYTES)]
     max_poll_bytes: u64,
 
     /// Log level for stderr.
@@ -64,8 +71,22 @@ Exit codes:
 
 fn main() -> ExitCode {
     let options = Options::parse();
+    init_logging(options.log_level);
+    log::info!(version = env!("CARGO_PKG_VERSION"); "started");
+
+    match serve::serve(options.max_poll_bytes) {
+        Ok(()) => {
+            log::info!("stopped: end of input");
+            ExitCode::SUCCESS
+        }
+        Err(ServeError::Io(reason)) => report_failure(EXIT_IO_ERROR, &reason),
+        Err(ServeError::Unreadable(reason)) => report_failure(EXIT_UNREADABLE_JOURNAL, &reason),
+    }
+}
+
+fn init_logging(max_level: LevelFilter) {
     env_logger::Builder::new()
-        .filter_level(options.log_level)
+        .filter_level(max_level)
         .format(|out, record| {
             let level = record.level().as_str().to_ascii_lowercase();
             write!(out, "maelstrom-kafka: {level}: {}", record.args())?;
@@ -73,15 +94,9 @@ fn main() -> ExitCode {
             writeln!(out)
         })
         .init();
-    log::info!(version = env!("CARGO_PKG_VERSION"); "started");
-    let (code, reason) = match serve::serve(options.max_poll_bytes) {
-        Ok(()) => {
-            log::info!("stopped: end of input");
-            return ExitCode::SUCCESS;
-        }
-        Err(ServeError::Io(reason)) => (1, reason),
-        Err(ServeError::Unreadable(reason)) => (5, reason),
-    };
+}
+
+fn report_failure(code: u8, reason: &str) -> ExitCode {
     log::error!(error:% = reason; "node failed");
     ExitCode::from(code)
 }

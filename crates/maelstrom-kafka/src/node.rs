@@ -46,7 +46,8 @@ impl Node {
     /// Creates a node that waits for `init`.
     ///
     /// The messages in a poll reply total at most `max_poll_bytes`, but a reply includes at least
-    /// one if any is available. `instance` must be unique across all processes of all nodes.
+    /// one message if any is available. `instance` must be unique across all processes of all
+    /// nodes.
     pub fn new(max_poll_bytes: u64, instance: u64) -> Self {
         Self { max_poll_bytes, instance, parser: LineParser::default(), initialized: None }
     }
@@ -64,11 +65,12 @@ impl Node {
         let mut fields = FieldValues::default();
         let parsed = self.parser.parse(line, &mut fields);
         parsed.map_err(|reason| InvalidLine::new(reason, line))?;
+
         let src = fields.get(Field::Src);
-        if !self
+        let is_from_server = self
             .cluster_mut()
-            .is_some_and(|cluster| cluster.handle_server_message(now_ns, src, line))
-        {
+            .is_some_and(|cluster| cluster.handle_server_message(now_ns, src, line));
+        if !is_from_server {
             let request =
                 Request::from_fields(&fields).map_err(|reason| InvalidLine::new(reason, line))?;
             if let Err(error) = self.handle_request(now_ns, &request, out) {
@@ -76,6 +78,7 @@ impl Node {
                 ReplyWriter::for_request(&request, src).write_error(out, &error);
             }
         }
+
         if let Some(cluster) = self.cluster_mut() {
             cluster.drain_output(now_ns, out);
         }
@@ -127,6 +130,7 @@ impl Node {
             let text = "node is not initialized: send an init request first";
             return Err(RequestError::new(ErrorCode::TemporarilyUnavailable, text));
         };
+
         let reply = ReplyWriter::for_request(request, Some(src.as_bytes()));
         match storage {
             StorageBackend::Memory(engine) => {
@@ -151,6 +155,7 @@ impl Node {
             );
             return Err(RequestError::new(ErrorCode::PreconditionFailed, text));
         }
+
         let storage = if ids.node_ids.len() == 1 {
             StorageBackend::Memory(Box::new(Engine::in_memory()))
         } else {
@@ -163,7 +168,8 @@ impl Node {
     }
 }
 
-/// Executes a request on a single node and appends the reply.
+/// Executes a request on a single node and appends the reply. This is the solution of challenge
+/// #5a, and corresponds to `Node::handle` in `examples/plain_node.rs`.
 fn handle_single_node_request(
     engine: &mut Engine,
     body: &RequestBody<'_>,

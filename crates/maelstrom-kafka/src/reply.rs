@@ -133,11 +133,14 @@ fn write_string(out: &mut Vec<u8>, text: &str) {
     serde_json::to_writer(out, text).ok();
 }
 
+/// The space for `[offset,`, which takes up to 22 bytes, rounded up to whole words.
+const OFFSET_PREFIX_BYTES: usize = 24;
+
 /// A cache for the `[offset,` text before each message in a poll reply. Nine times out of ten, only
-/// the last digit differs from the previous one.
+/// the last digit differs from the previous offset.
 #[derive(Default)]
 struct OffsetPrefixCache {
-    text: [u8; 24],
+    text: [u8; OFFSET_PREFIX_BYTES],
     length: usize,
     /// The offset in `text`, without its last digit.
     tens: Option<Offset>,
@@ -151,7 +154,8 @@ impl OffsetPrefixCache {
         let end = out.len() + self.length;
         out.extend_from_slice(&self.text); // A fixed-size copy compiles without a call to `memcpy`.
         out.truncate(end);
-        out[end - 2] = b"0123456789"[(offset % 10) as usize];
+        let last_digit = end - 2; // The comma follows it.
+        out[last_digit] = b"0123456789"[(offset % 10) as usize];
     }
 
     fn format(&mut self, offset: Offset) {

@@ -25,6 +25,12 @@ const MAX_EXCERPT_BYTES: usize = 60;
 /// The maximum length of the reason that [`InvalidLine`] displays, in bytes.
 const MAX_REASON_BYTES: usize = 200;
 
+/// Any number with at most this many digits fits in an `i64`, so parsing it cannot overflow.
+const MAX_SHORT_NUMBER_DIGITS: usize = 17;
+
+/// Most requests name at most this many keys.
+const TYPICAL_KEY_COUNT: usize = 4;
+
 /// A line that can be replied to.
 #[derive(Debug)]
 pub(crate) struct Request<'a> {
@@ -130,8 +136,8 @@ impl<'a> Request<'a> {
             b"init" => Ok(RequestBody::Init(self.node_ids()?)),
             other => {
                 let text = format!(
-                    "type {:?} is not supported; this node serves init, send, poll, commit_offsets and \
-                     list_committed_offsets",
+                    "type {:?} is not supported; this node serves init, send, poll, \
+                     commit_offsets and list_committed_offsets",
                     excerpt(&String::from_utf8_lossy(other), MAX_EXCERPT_BYTES)
                 );
                 Err(RequestError::new(ErrorCode::NotSupported, text))
@@ -158,17 +164,18 @@ impl<'a> Request<'a> {
         Ok(msg)
     }
 
+    /// Returns the pairs of the field `offsets`, sorted by key. Fails if a key appears twice.
     fn offsets(&self) -> Result<Vec<(Cow<'a, str>, i64)>, RequestError> {
         let expected = "an object of 64-bit integers, such as {\"k1\": 0}";
         let mut offsets = match self.fields.get(Field::Offsets).and_then(scan_offsets) {
             Some(offsets) => offsets,
-            None => self.parse_field::<OffsetPairs>(Field::Offsets, expected)?.0,
+            None => self.parse_field::<OffsetPairs>(Field::Offsets, expected)?.pairs,
         };
         offsets.sort_unstable();
-        match offsets.windows(2).find(|pair| pair[0].0 == pair[1].0) {
-            Some(pair) => Err(RequestError::malformed(format!(
+        match offsets.array_windows().find(|[(key, _), (next_key, _)]| key == next_key) {
+            Some([(key, _), _]) => Err(RequestError::malformed(format!(
                 "field \"offsets\" contains key {:?} twice",
-                excerpt(&pair[0].0, MAX_EXCERPT_BYTES)
+                excerpt(key, MAX_EXCERPT_BYTES)
             ))),
             None => Ok(offsets),
         }
@@ -218,7 +225,7 @@ fn clamp_negative_offset((key, offset): (Cow<'_, str>, i64)) -> (Cow<'_, str>, O
 }
 
 fn is_short_number(json: RawJson<'_>) -> bool {
-    json.len() < 18 && json.iter().all(u8::is_ascii_digit)
+    json.len() <= MAX_SHORT_NUMBER_DIGITS && json.iter().all(u8::is_ascii_digit)
 }
 
 /// Parses a 64-bit integer.
@@ -230,7 +237,9 @@ fn parse_integer(json: RawJson<'_>) -> Option<i64> {
 }
 
 /// The pairs of an object `{key: offset, …}`, in input order.
-struct OffsetPairs<'a>(Vec<(Cow<'a, str>, i64)>);
+struct OffsetPairs<'a> {
+    pairs: Vec<(Cow<'a, str>, i64)>,
+}
 
 impl<'de: 'a, 'a> Deserialize<'de> for OffsetPairs<'a> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -247,7 +256,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for OffsetPairs<'a> {
                 while let Some((JsonString(key), offset)) = map.next_entry()? {
                     pairs.push((key, offset));
                 }
-                Ok(OffsetPairs(pairs))
+                Ok(OffsetPairs { pairs })
             }
         }
         deserializer.deserialize_map(OffsetPairsVisitor)
@@ -256,7 +265,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for OffsetPairs<'a> {
 
 /// Scans the pairs of an offsets object. Returns `None` if it is not plain JSON.
 fn scan_offsets(json: RawJson<'_>) -> Option<Vec<(Cow<'_, str>, i64)>> {
-    let mut pairs = Vec::with_capacity(4); // Enough for most requests.
+    let mut pairs = Vec::with_capacity(TYPICAL_KEY_COUNT);
     let rest = PlainJsonScanner::new(json)?.scan_object(|key, rest| {
         let (offset, rest) = rest.scan_integer()?;
         pairs.push((std::str::from_utf8(key).ok()?.into(), parse_integer(offset)?));
@@ -282,6 +291,7 @@ fn excerpt(text: &str, max_bytes: usize) -> Cow<'_, str> {
 
 /// Returns whether the arrays and objects in valid JSON are nested deeper than `limit` levels.
 fn nests_deeper_than(limit: usize, json: RawJson<'_>) -> bool {
+    // Each level takes at least one byte, and a string has no levels.
     if json.len() <= limit || json.starts_with(b"\"") {
         return false;
     }
@@ -291,7 +301,7 @@ fn nests_deeper_than(limit: usize, json: RawJson<'_>) -> bool {
     while let Some(byte) = bytes.next() {
         match byte {
             b'"' => in_string = !in_string,
-            b'\\' => _ = bytes.next(),
+            b'\\' => _ = bytes.next(), // Skips the escaped character, which may be a quote.
             b'[' | b'{' if !in_string => depth += 1,
             b']' | b'}' if !in_string => depth -= 1,
             _ => {}
@@ -382,7 +392,7 @@ mod tests {
                 mutated.splice(index..offsets.len().min(index + 1), replacement.bytes());
                 let Some(pairs) = scan_offsets(&mutated) else { continue };
                 scanned += 1;
-                assert_eq!(pairs, serde_json::from_slice::<OffsetPairs>(&mutated).unwrap().0);
+                assert_eq!(pairs, serde_json::from_slice::<OffsetPairs>(&mutated).unwrap().pairs);
             }
         }
         assert!(scanned > 30, "{scanned}");

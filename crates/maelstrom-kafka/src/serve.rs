@@ -11,11 +11,11 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::retry_on_intr;
 use straum_engine::{platform, system};
 
-/// The output size at which it is flushed even if more input lines are waiting, in bytes.
+/// The size at which the output is flushed even if more input lines are waiting, in bytes.
 const FLUSH_BYTES: usize = 1024 * 1024;
 
-/// The capacity that the output buffer retains, in bytes. Reallocating it for each large reply
-/// would cost more than formatting the reply.
+/// The capacity that the output buffer retains, in bytes. Reallocating the buffer for each large
+/// reply would cost more than formatting the reply.
 const MAX_RETAINED_BYTES: usize = 8 * 1024 * 1024;
 
 /// The capacity of the stdin and stdout pipes, in bytes. It is four times the Linux default, so
@@ -39,21 +39,27 @@ pub(crate) fn serve(max_poll_bytes: u64) -> Result<(), ServeError> {
     // Use files to bypass the buffering of the standard streams.
     let mut input = stdio_as_file(io::stdin()).map_err(io_error_mapper("open stdin"))?;
     let mut output = stdio_as_file(io::stdout()).map_err(io_error_mapper("open stdout"))?;
-    let mut node =
-        Node::new(max_poll_bytes, random_u64().map_err(io_error_mapper("get a random seed"))?);
+    let instance = random_u64().map_err(io_error_mapper("get a random seed"))?;
+    let mut node = Node::new(max_poll_bytes, instance);
+
+    // The node's time must never decrease, so the wall clock is read only once.
     let started = Instant::now();
     let start_since_epoch = Duration::from_millis(system::now().time_ms);
     let clock_ns =
         || u64::try_from((start_since_epoch + started.elapsed()).as_nanos()).unwrap_or(u64::MAX);
+
     let mut lines = LineBuffer::default();
     let mut line_number = 0_u64;
     let mut out = Vec::new();
     loop {
-        let timeout_ns = node.next_timeout_ns().map(|at_ns| at_ns.saturating_sub(clock_ns()));
-        let is_readable =
-            timeout_ns.map_or(Ok(true), |timeout_ns| wait_readable(&input, timeout_ns));
-        let has_ended = is_readable.map_err(io_error_mapper("wait for stdin"))?
-            && lines.fill(&mut input).map_err(io_error_mapper("read stdin"))? == 0;
+        let should_read = match node.next_timeout_ns() {
+            Some(at_ns) => wait_readable(&input, at_ns.saturating_sub(clock_ns()))
+                .map_err(io_error_mapper("wait for stdin"))?,
+            None => true, // The node has no timer, so the read itself may block.
+        };
+        let has_ended =
+            should_read && lines.fill(&mut input).map_err(io_error_mapper("read stdin"))? == 0;
+
         let now_ns = clock_ns();
         while let Some(line) = lines.next_line() {
             line_number += 1;
@@ -66,6 +72,7 @@ pub(crate) fn serve(max_poll_bytes: u64) -> Result<(), ServeError> {
         }
         node.handle_timeout(now_ns, &mut out);
         flush_output(&mut output, &mut out)?;
+
         if let Some(failure) = node.failure() {
             return Err(ServeError::Unreadable(failure.to_string()));
         }

@@ -18,6 +18,10 @@ const PRECONDITION_FAILED: i64 = 22;
 /// The maximum number of requests in flight. Replies to older requests are ignored.
 const MAX_IN_FLIGHT: usize = 4096;
 
+/// The size of a process's first `msg_id`. Ids then stay below 2^53, so that a JSON parser that
+/// reads numbers as floats does not round them.
+const FIRST_MSG_ID_BITS: u32 = 52;
+
 /// A `lin-kv` client that tracks its requests in flight.
 #[derive(Debug)]
 pub(super) struct LinKvClient {
@@ -34,10 +38,12 @@ enum LinKvRequest {
 
 impl LinKvClient {
     /// Creates a client. Each process starts at a different `msg_id`, so that it does not mistake
-    /// replies to its predecessor for its own. Ids stay below 2^53, which every JSON parser can
-    /// read.
+    /// replies to its predecessor for its own.
     pub(super) fn new(instance: u64) -> Self {
-        Self { last_msg_id: instance >> 12, in_flight: BTreeMap::new() }
+        Self {
+            last_msg_id: instance >> (u64::BITS - FIRST_MSG_ID_BITS),
+            in_flight: BTreeMap::new(),
+        }
     }
 
     /// Appends a request that creates a value if it does not exist.
@@ -48,6 +54,7 @@ impl LinKvClient {
         bytes: &[u8],
         out: &mut Vec<u8>,
     ) {
+        debug_assert!(!bytes.is_empty());
         let key = storage_key(location);
         let value = encode_base64(bytes);
         // Stored values are never empty, so the comparison never matches and nothing is
@@ -67,12 +74,8 @@ impl LinKvClient {
         out: &mut Vec<u8>,
     ) {
         let fields = format!(r#""type":"read","key":"{}""#, storage_key(location));
-        self.send_request(
-            src,
-            LinKvRequest::Get { location, requested_at_ns: now_ns },
-            &fields,
-            out,
-        );
+        let request = LinKvRequest::Get { location, requested_at_ns: now_ns };
+        self.send_request(src, request, &fields, out);
     }
 
     fn send_request(&mut self, src: &str, request: LinKvRequest, fields: &str, out: &mut Vec<u8>) {

@@ -55,7 +55,7 @@ impl ServerMessage {
     /// Parses a line from `src`. Returns `None` if `src` is neither `lin-kv` nor a peer.
     pub(super) fn parse(src: RawJson<'_>, peers: &[String], line: &[u8]) -> Option<Self> {
         let JsonString(src) = serde_json::from_slice(src).ok()?;
-        let peer = (0..).zip(peers).find_map(|(index, peer)| (*peer == src).then_some(Peer(index)));
+        let peer = (0..).zip(peers).find(|(_, id)| **id == src).map(|(index, _)| Peer(index));
         if src != LIN_KV && peer.is_none() {
             return None;
         }
@@ -78,7 +78,8 @@ impl ServerMessage {
 
     fn from_peer(peer: Peer, body: &ServerMessageBody<'_>) -> Result<Self, String> {
         let text = body.bytes.as_ref().ok_or("missing field \"bytes\"")?;
-        Ok(Self::Peer(peer, decode_base64(text).ok_or("field \"bytes\" is not base64")?))
+        let bytes = decode_base64(text).ok_or("field \"bytes\" is not base64")?;
+        Ok(Self::Peer(peer, bytes))
     }
 }
 

@@ -41,12 +41,12 @@ pub(crate) struct FieldValues<'a> {
 }
 
 /// A field found by [`scan_fields`].
-pub(crate) struct ScannedField<'a> {
+pub(super) struct ScannedField<'a> {
     /// `None` if the field is ignored.
-    pub(crate) field: Option<Field>,
-    pub(crate) value: RawJson<'a>,
+    pub(super) field: Option<Field>,
+    pub(super) value: RawJson<'a>,
     /// The byte offset of the value in the line.
-    pub(crate) start: usize,
+    pub(super) start: usize,
 }
 
 impl Field {
@@ -88,9 +88,9 @@ impl<'a> FieldValues<'a> {
         self.values[field as usize]
     }
 
-    /// Sets the value of `field`, unless it is `None`. Returns `false` if the field already had a
-    /// value.
-    pub(crate) fn set(&mut self, field: Option<Field>, value: RawJson<'a>) -> bool {
+    /// Sets the value of `field`, or does nothing if `field` is `None`. Returns `false` if the
+    /// field already had a value.
+    pub(super) fn set(&mut self, field: Option<Field>, value: RawJson<'a>) -> bool {
         field.is_none_or(|field| self.values[field as usize].replace(value).is_none())
     }
 }
@@ -101,7 +101,7 @@ pub(crate) struct JsonString<'a>(#[serde(borrow)] pub(crate) Cow<'a, str>);
 
 /// Finds the fields of a plain line and of its body, in order. Returns `None` if there is no body,
 /// a field is duplicated, or the line is not plain JSON.
-pub(crate) fn scan_fields<'a>(line: PlainJsonScanner<'a>) -> Option<Vec<ScannedField<'a>>> {
+pub(super) fn scan_fields<'a>(line: PlainJsonScanner<'a>) -> Option<Vec<ScannedField<'a>>> {
     let mut scanned: Vec<ScannedField<'a>> = Vec::new();
     let mut has_body = false;
     let mut scan_field = |field: Option<Field>, text: PlainJsonScanner<'a>| {
@@ -114,6 +114,7 @@ pub(crate) fn scan_fields<'a>(line: PlainJsonScanner<'a>) -> Option<Vec<ScannedF
         });
         (!is_duplicate).then_some(rest)
     };
+
     let rest = line.scan_object(|name, text| match name {
         b"src" => scan_field(Some(Field::Src), text),
         b"dest" => scan_field(Some(Field::Dest), text),
@@ -132,7 +133,7 @@ pub(crate) fn scan_fields<'a>(line: PlainJsonScanner<'a>) -> Option<Vec<ScannedF
 ///
 /// # Errors
 /// A description of why the line is invalid.
-pub(crate) fn parse_with_serde(line: &[u8]) -> Result<FieldValues<'_>, String> {
+pub(super) fn parse_with_serde(line: &[u8]) -> Result<FieldValues<'_>, String> {
     #[derive(Deserialize)]
     struct Envelope<'a> {
         #[serde(borrow)]
@@ -142,10 +143,12 @@ pub(crate) fn parse_with_serde(line: &[u8]) -> Result<FieldValues<'_>, String> {
         #[serde(borrow)]
         body: Option<FieldValues<'a>>,
     }
+
     let line = std::str::from_utf8(line).map_err(|error| error.to_string())?;
     if !line.trim_ascii_start().starts_with('{') {
         return Err("not a JSON object".into());
     }
+
     let Envelope { src, dest, body } =
         serde_json::from_str(line).map_err(|error| error.to_string())?;
     let mut fields = body.ok_or("missing body")?;

@@ -12,7 +12,9 @@ const MAX_DEPTH: u32 = 8;
 /// Each method consumes a prefix and returns the rest, or `None` if the input is not plain. The
 /// type is passed by value so that it stays in CPU registers.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PlainJsonScanner<'a>(&'a [u8]);
+pub(crate) struct PlainJsonScanner<'a> {
+    remaining: &'a [u8],
+}
 
 impl<'a> PlainJsonScanner<'a> {
     /// Returns `None` if `text` contains a backslash or a control character, or is not UTF-8.
@@ -20,16 +22,16 @@ impl<'a> PlainJsonScanner<'a> {
         let is_special = |byte: u8| byte < 0x20 || byte == b'\\';
         let is_plain_utf8 = || !any_byte(text, is_special) && std::str::from_utf8(text).is_ok();
         let is_plain_ascii = !any_byte(text, |byte| is_special(byte) || !byte.is_ascii());
-        (is_plain_ascii || is_plain_utf8()).then_some(Self(text))
+        (is_plain_ascii || is_plain_utf8()).then_some(Self { remaining: text })
     }
 
     /// Returns the number of remaining bytes.
-    pub(crate) fn remaining_len(self) -> usize {
-        self.0.len()
+    pub(super) fn remaining_len(self) -> usize {
+        self.remaining.len()
     }
 
-    pub(crate) fn starts_with(self, prefix: &[u8]) -> bool {
-        let Some(start) = self.0.get(..prefix.len()) else { return false };
+    pub(super) fn starts_with(self, prefix: &[u8]) -> bool {
+        let Some(start) = self.remaining.get(..prefix.len()) else { return false };
         // Most prefixes are short enough that calling `memcmp` would cost more than comparing.
         match prefix.len() {
             4..8 => have_same_ends::<4>(start, prefix),
@@ -38,13 +40,13 @@ impl<'a> PlainJsonScanner<'a> {
         }
     }
 
-    pub(crate) fn skip_bytes(self, count: usize) -> Option<Self> {
-        self.0.get(count..).map(Self)
+    pub(super) fn skip_bytes(self, count: usize) -> Option<Self> {
+        self.remaining.get(count..).map(|remaining| Self { remaining })
     }
 
     /// Returns `None` if any input remains.
     pub(crate) fn expect_end(self) -> Option<()> {
-        self.0.is_empty().then_some(())
+        self.remaining.is_empty().then_some(())
     }
 
     /// Scans an object. `scan_value` receives each field name and the input at its value, and must
@@ -58,8 +60,9 @@ impl<'a> PlainJsonScanner<'a> {
             return Some(rest);
         }
         loop {
-            let (name, value) = rest.scan_string()?;
-            match scan_value(name, value.expect_byte(b':')?)?.next_byte()? {
+            let (name, after_name) = rest.scan_string()?;
+            let after_value = scan_value(name, after_name.expect_byte(b':')?)?;
+            match after_value.next_byte()? {
                 (b',', next) => rest = next,
                 (b'}', rest) => return Some(rest),
                 _ => return None,
@@ -69,9 +72,10 @@ impl<'a> PlainJsonScanner<'a> {
 
     /// Scans any value and returns its text.
     #[inline(always)]
-    pub(crate) fn scan_value(self) -> Option<(&'a [u8], Self)> {
+    pub(super) fn scan_value(self) -> Option<(&'a [u8], Self)> {
         let rest = self.skip_scalar().or_else(|| self.skip_nested(0))?;
-        Some((self.0.get(..self.0.len() - rest.0.len())?, rest))
+        let value_bytes = self.remaining_len() - rest.remaining_len();
+        Some((self.remaining.get(..value_bytes)?, rest))
     }
 
     fn skip_value(self, depth: u32) -> Option<Self> {
@@ -80,15 +84,16 @@ impl<'a> PlainJsonScanner<'a> {
 
     #[inline(always)]
     fn skip_scalar(self) -> Option<Self> {
-        match self.0.first()? {
-            b'"' => Some(self.scan_string()?.1),
-            b'-' | b'0'..=b'9' => Some(self.scan_integer()?.1),
-            _ => None,
-        }
+        let (_, rest) = match self.remaining.first()? {
+            b'"' => self.scan_string()?,
+            b'-' | b'0'..=b'9' => self.scan_integer()?,
+            _ => return None,
+        };
+        Some(rest)
     }
 
     fn skip_nested(self, depth: u32) -> Option<Self> {
-        match self.0.first()? {
+        match self.remaining.first()? {
             b'{' if depth < MAX_DEPTH => self.scan_object(|_, value| value.skip_value(depth + 1)),
             b'[' if depth < MAX_DEPTH => self.skip_array(depth),
             _ => None,
@@ -112,45 +117,49 @@ impl<'a> PlainJsonScanner<'a> {
     /// Scans a string and returns the text between the quotes.
     #[inline(always)]
     fn scan_string(self) -> Option<(&'a [u8], Self)> {
-        let Self(text) = self.expect_byte(b'"')?;
+        let text = self.expect_byte(b'"')?.remaining;
         let end = find_quote(text)?;
-        Some((text.get(..end)?, Self(text.get(end + 1..)?)))
+        Some((text.get(..end)?, Self { remaining: text.get(end + 1..)? }))
     }
 
     /// Scans an integer of any size and returns its text.
     #[inline(always)]
     pub(crate) fn scan_integer(self) -> Option<(&'a [u8], Self)> {
-        let digits = self.0.strip_prefix(b"-").unwrap_or(self.0);
+        let digits = self.remaining.strip_prefix(b"-").unwrap_or(self.remaining);
         let count = digits.iter().take_while(|byte| byte.is_ascii_digit()).count();
-        let (integer, rest) = self.0.split_at_checked(self.0.len() - digits.len() + count)?;
+        let sign_bytes = self.remaining.len() - digits.len();
+        let (integer, rest) = self.remaining.split_at_checked(sign_bytes + count)?;
         // Reject leading zeros, and -0, which `serde_json` parses as a float.
         if count == 0 || (integer.len() > 1 && digits[0] == b'0') {
             return None;
         }
-        Some((integer, Self(rest)))
+        Some((integer, Self { remaining: rest }))
     }
 
     fn next_byte(self) -> Option<(u8, Self)> {
-        let (&byte, rest) = self.0.split_first()?;
-        Some((byte, Self(rest)))
+        let (&byte, rest) = self.remaining.split_first()?;
+        Some((byte, Self { remaining: rest }))
     }
 
     fn expect_byte(self, byte: u8) -> Option<Self> {
-        self.0.strip_prefix(&[byte]).map(Self)
+        self.remaining.strip_prefix(&[byte]).map(|remaining| Self { remaining })
     }
 }
 
-/// Compares the first and the last `N` bytes, which are all bytes of `N` to `2 * N`.
+/// Compares the first `N` and the last `N` bytes of two slices of equal length. That covers every
+/// byte, because the length is between `N` and `2 * N`.
 fn have_same_ends<const N: usize>(a: &[u8], b: &[u8]) -> bool {
+    debug_assert!(a.len() == b.len() && (N..=2 * N).contains(&a.len()));
     a.first_chunk::<N>() == b.first_chunk() && a.last_chunk::<N>() == b.last_chunk()
 }
 
 /// Returns whether any byte passes `test`. Each block of 16 bytes is one vector operation, and the
-/// last block overlaps the one before it.
+/// last block overlaps the previous block.
 fn any_byte(bytes: &[u8], test: impl Fn(u8) -> bool) -> bool {
     let Some(last) = bytes.last_chunk::<16>() else { return bytes.iter().any(|&byte| test(byte)) };
     let test_block = |block: &[u8; 16]| block.iter().fold(false, |found, &byte| found | test(byte));
-    bytes.as_chunks().0.iter().any(test_block) || test_block(last)
+    let (blocks, _) = bytes.as_chunks();
+    blocks.iter().any(test_block) || test_block(last)
 }
 
 /// Finds the first quote. The first eight bytes are tested as one word, because most strings are
@@ -160,13 +169,15 @@ fn find_quote(bytes: &[u8]) -> Option<usize> {
     let Some(word) = bytes.first_chunk() else {
         return bytes.iter().position(|&byte| byte == b'"');
     };
+    // The XOR turns each quote into a zero byte.
     let quotes = zero_byte_mask(u64::from_le_bytes(*word) ^ (ONES * u64::from(b'"')));
     if quotes != 0 {
-        return Some((quotes.trailing_zeros() / 8) as usize);
+        return Some((quotes.trailing_zeros() / u8::BITS) as usize);
     }
-    Some(8 + memchr::memchr(b'"', &bytes[8..])?)
+    Some(word.len() + memchr::memchr(b'"', &bytes[word.len()..])?)
 }
 
+/// A word in which every byte is 1.
 const ONES: u64 = 0x0101_0101_0101_0101;
 
 /// Sets the high bit of the lowest zero byte. Higher bits are unspecified.

@@ -8,8 +8,8 @@
 use super::fields::{self, Field, FieldValues, ScannedField};
 use super::plain::PlainJsonScanner;
 
-/// The maximum number of templates. If all clients use the same implementation, there is one per
-/// request type.
+/// The maximum number of templates. If all clients use the same implementation, there is one
+/// template per request type.
 const MAX_TEMPLATES: usize = 8;
 
 /// The cache is cleared after this many misses while it is full.
@@ -54,14 +54,16 @@ impl LineParser {
         line: &'a [u8],
         fields: &mut FieldValues<'a>,
     ) -> Result<(), String> {
+        debug_assert_eq!(*fields, FieldValues::default());
         let Some(text) = PlainJsonScanner::new(line) else {
             *fields = fields::parse_with_serde(line)?;
             return Ok(());
         };
         if self.match_template(text, fields).is_none() {
-            *fields = self
-                .scan_and_cache(line, text)
-                .map_or_else(|| fields::parse_with_serde(line), Ok)?;
+            *fields = match self.scan_and_cache(line, text) {
+                Some(scanned) => scanned,
+                None => fields::parse_with_serde(line)?,
+            };
         }
         Ok(())
     }
@@ -81,7 +83,8 @@ impl LineParser {
                 return rest.expect_end();
             };
             let (value, rest) = rest.scan_value()?;
-            fields.set(*field, value);
+            let was_unset = fields.set(*field, value);
+            debug_assert!(was_unset, "a template contains {field:?} twice");
             text = rest;
             branches = next;
         }
@@ -107,20 +110,22 @@ impl LineParser {
     }
 
     fn insert_template(&mut self, line: &[u8], scanned: Vec<ScannedField<'_>>) {
-        if self.template_count == MAX_TEMPLATES && self.misses < MAX_MISSES {
-            self.misses += 1;
-            return;
-        }
+        debug_assert!(self.template_count <= MAX_TEMPLATES);
         if self.template_count == MAX_TEMPLATES {
+            if self.misses < MAX_MISSES {
+                self.misses += 1;
+                return;
+            }
             *self = Self::default();
         }
         self.template_count += 1;
+
         let mut branches = &mut self.roots;
         let mut text_start = 0;
         for ScannedField { field, value, start } in scanned {
             let branch = get_or_insert_branch(branches, &line[text_start..start]);
-            branches =
-                &mut branch.value.get_or_insert(TemplateSlot { field, next: Vec::new() }).next;
+            let slot = branch.value.get_or_insert(TemplateSlot { field, next: Vec::new() });
+            branches = &mut slot.next;
             text_start = start + value.len();
         }
         get_or_insert_branch(branches, &line[text_start..]);
@@ -198,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_with_same_shape_share_template() {
+    fn lines_with_same_shape_use_one_template() {
         let mut parser = primed_parser();
         let other = LINES[0].replace("[1,\"a\"]", "{\"a\":{\"b\":-5}}").replace("c1", "client 2");
         let fields = parse_line(&mut parser, &other).unwrap();
