@@ -53,16 +53,21 @@ mod linux {
         ) -> Result<(Self, T)> {
             let original = sched_getaffinity(None).context("cannot get the CPU affinity")?;
             let guard = Self { original };
+
             let allowed: Vec<_> =
                 (0..CpuSet::MAX_CPU).filter(|&core| original.is_set(core)).collect();
-            // The first core tends to handle interrupts.
+            // The first core tends to handle interrupts, so the node avoids it where possible.
             let (&first, others) =
                 allowed.split_first().context("the CPU affinity mask is empty")?;
-            let (node_cores, generator_core) = match (cores, others.last()) {
-                (_, None) => (&allowed[..], first),
-                (CorePlacement::Separate, _) => (others, first),
-                (CorePlacement::Shared, Some(last)) => (slice::from_ref(last), *last),
+            let generator_core = match cores {
+                CorePlacement::Separate => first,
+                CorePlacement::Shared => others.last().copied().unwrap_or(first),
             };
+            let node_cores = match cores {
+                CorePlacement::Separate if !others.is_empty() => others,
+                _ => slice::from_ref(&generator_core),
+            };
+
             set_affinity(node_cores)?;
             let spawned = spawn();
             set_affinity(&[generator_core])?;

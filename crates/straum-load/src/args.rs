@@ -9,6 +9,9 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use crate::kafka::KafkaCommand;
 
+/// The bits of a file mode that allow the owner, the group or others to execute the file.
+const EXECUTE_PERMISSIONS: u32 = 0o111;
+
 const AFTER_HELP: &str = "\
 Method:
   The node runs as a separate process and exchanges newline-delimited JSON over
@@ -122,7 +125,12 @@ pub(crate) struct MaelstromOptions {
     #[arg(long, value_name = "N", default_value = "100")]
     pub(crate) window: NonZeroU32,
     /// Number of keys to spread messages over.
-    #[arg(long, value_name = "N", default_value = "10", value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value = "10",
+        value_parser = clap::value_parser!(u32).range(1..=10_000_000)
+    )]
     pub(crate) keys: u32,
     /// Send strings of this length instead of small integers.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(10..=1_000_000))]
@@ -160,7 +168,7 @@ impl Mode {
 fn parse_executable(text: &str) -> Result<PathBuf, String> {
     let file = path::absolute(text).map_err(|error| error.to_string())?;
     let metadata = file.metadata().map_err(|error| error.to_string())?;
-    if !metadata.is_file() || metadata.permissions().mode() & 0o111 == 0 {
+    if !metadata.is_file() || metadata.permissions().mode() & EXECUTE_PERMISSIONS == 0 {
         return Err("not an executable file; to run a script, pass its interpreter".into());
     }
     Ok(file)

@@ -9,8 +9,8 @@ use anyhow::Result;
 
 /// The reply to every request. It is an `init_ok`, so that the baseline can be run like any node,
 /// padded to the length of a typical `send_ok`.
-const REPLY: &[u8] =
-    b"{\"src\":\"n0\",\"dest\":\"c1\",\"body\":{\"type\":\"init_ok\",\"in_reply_to\":1,\"pad\":\"--------------\"}}\n";
+const REPLY: &[u8] = b"{\"src\":\"n0\",\"dest\":\"c1\",\"body\":\
+    {\"type\":\"init_ok\",\"in_reply_to\":1,\"pad\":\"--------------\"}}\n";
 
 /// The default pipe capacity on Linux.
 const READ_BYTES: usize = 64 * 1024;

@@ -2,6 +2,7 @@
 //! waiting for replies.
 
 use std::io::Write as _;
+use std::time::Duration;
 
 use anyhow::Result;
 
@@ -31,10 +32,17 @@ pub(crate) fn run_mix(options: &MaelstromOptions, spec: &NodeSpec) -> Result<Vec
         measure_throughput(node, &requests)
     })?;
     let requests = generate_requests(options.round_trips.get().into());
-    let (_, round_trips) = node::run_with_node(spec, CorePlacement::Shared, |node| {
+    let round_trips = node::run_with_node(spec, CorePlacement::Shared, |node| {
         ping::measure_round_trips(node, &requests)
     })?;
-    Ok(throughput.into_iter().chain(metrics::latency_percentiles(round_trips)).collect())
+    Ok(throughput.into_iter().chain(metrics::latency_percentiles(round_trips.latencies)).collect())
+}
+
+/// What is measured when the last reply arrives.
+struct AtLastReply {
+    elapsed: Duration,
+    /// `None` if the node has already exited.
+    peak_kib: Option<u32>,
 }
 
 /// Writes all requests while reading replies. Closes the node's stdin after the last request, so
@@ -45,21 +53,23 @@ fn measure_throughput(
 ) -> Result<Vec<Metric>> {
     let stats = node.stats.clone();
     let meter = UsageMeter::start(&stats)?;
-    let (before_close_kib, (elapsed, peak_kib)) = node.write_and_read(
+    let (peak_before_close_kib, at_last_reply) = node.write_and_read(
         |stdin| {
             let written = stdin.as_mut().map_or(Ok(()), |stdin| stdin.write_all(&requests.lines));
+            // The node may exit once its stdin is closed, and its peak is then unreadable.
             let peak_kib = stats.peak_kib();
             *stdin = None;
             written.map(|()| peak_kib)
         },
         |replies| {
             replies.read_until_count(requests.count)?;
-            let measured = (meter.elapsed(), stats.peak_kib());
+            let measured = AtLastReply { elapsed: meter.elapsed(), peak_kib: stats.peak_kib() };
             replies.finish(requests.count)?;
             Ok(measured)
         },
     )?;
-    let usage = meter.final_usage(elapsed, peak_kib.max(before_close_kib))?;
+    let peak_kib = at_last_reply.peak_kib.max(peak_before_close_kib);
+    let usage = meter.final_usage(at_last_reply.elapsed, peak_kib)?;
     Ok(metrics::throughput_metrics(&usage, requests.count))
 }
 
@@ -81,6 +91,7 @@ impl MixedWorkload {
         let key = self.rng.usize(..self.next_offsets.len());
         let second_key = (key + 1) % self.next_offsets.len();
         let keys = [key].into_iter().chain((second_key != key).then_some(second_key));
+        // The width of each range is the percentage of that request type.
         match self.rng.u32(..100) {
             ..50 => {
                 self.next_offsets[key] += 1;
@@ -127,11 +138,11 @@ mod tests {
     fn request_types_have_expected_proportions() {
         let bodies = generate_bodies(20_000, 10);
         assert_eq!(bodies.len(), 20_000);
-        let share = |kind| bodies.iter().filter(|body| body["type"] == kind).count() / 200;
-        assert!((49..=51).contains(&share("send")));
-        assert!((39..=41).contains(&share("poll")));
-        assert!((4..=5).contains(&share("commit_offsets")));
-        assert!((4..=5).contains(&share("list_committed_offsets")));
+        let percent = |kind| bodies.iter().filter(|body| body["type"] == kind).count() / 200;
+        assert!((49..=51).contains(&percent("send")));
+        assert!((39..=41).contains(&percent("poll")));
+        assert!((4..=5).contains(&percent("commit_offsets")));
+        assert!((4..=5).contains(&percent("list_committed_offsets")));
     }
 
     #[test]

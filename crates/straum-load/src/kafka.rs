@@ -29,11 +29,27 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::{Encodable, HeaderVersion, StrBytes};
 use serde_json::{Map, Value};
 
-use crate::metrics::Metric;
+use crate::metrics::{Metric, cpu_metric, peak_memory_metric};
 use crate::usage::{ProcessStatsReader, UsageMeter};
 use connection::Connection;
 
+const CREATE_TOPICS_VERSION: i16 = 4;
+const LIST_OFFSETS_VERSION: i16 = 4;
+
+/// The error code for a topic that an earlier run has created.
 const TOPIC_ALREADY_EXISTS: i16 = 36;
+
+/// The Java client's default for `request.timeout.ms`.
+const REQUEST_TIMEOUT_MS: i32 = 30_000;
+
+/// The `acks` of a produce request that waits for all in-sync replicas.
+const ACKS_ALL: i16 = -1;
+
+/// The replica ID of a client that is not a broker.
+const CONSUMER_REPLICA_ID: i32 = -1;
+
+/// The size of the length that precedes each request and response.
+const LENGTH_PREFIX_BYTES: usize = 4;
 
 /// The `ListOffsets` timestamp that requests the latest offset.
 const LATEST_TIMESTAMP: i64 = -1;
@@ -62,7 +78,7 @@ pub(crate) enum KafkaCommand {
 
 /// The broker and topic to benchmark.
 #[derive(Debug, Args)]
-pub(crate) struct BenchmarkTarget {
+struct BenchmarkTarget {
     /// Address of the broker.
     #[arg(long, value_name = "HOST:PORT")]
     bootstrap: String,
@@ -76,8 +92,23 @@ pub(crate) struct BenchmarkTarget {
     #[arg(long, value_name = "NAME", default_value = "straum-load")]
     topic: String,
     /// Number of partitions in the topic.
-    #[arg(long, value_name = "N", default_value = "1", value_parser = clap::value_parser!(i32).range(1..=100_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value = "1",
+        value_parser = clap::value_parser!(i32).range(1..=100_000)
+    )]
     partitions: i32,
+}
+
+/// The outcome of [`BenchmarkTarget::run_clients`].
+struct FinishedClients<T> {
+    /// What each client returned.
+    results: Vec<T>,
+    /// The time from the common start until the last client finished.
+    elapsed: Duration,
+    /// Measures the broker from the common start, if `--pid` was given.
+    meter: Option<UsageMeter>,
 }
 
 pub(crate) fn run(command: &KafkaCommand) -> Result<()> {
@@ -123,7 +154,10 @@ impl BenchmarkTarget {
         };
         let topics = names.into_iter().map(topic).collect();
         let request = CreateTopicsRequest::default().with_topics(topics);
-        for topic in self.connect()?.send_and_receive(&request.with_timeout_ms(30_000), 4)?.topics {
+        let request = request.with_timeout_ms(REQUEST_TIMEOUT_MS);
+
+        let response = self.connect()?.send_and_receive(&request, CREATE_TOPICS_VERSION)?;
+        for topic in response.topics {
             let code = topic.error_code;
             ensure!(
                 [0, TOPIC_ALREADY_EXISTS].contains(&code),
@@ -143,18 +177,21 @@ impl BenchmarkTarget {
         };
         let topic = ListOffsetsTopic::default().with_name(self.topic_name());
         let topic = topic.with_partitions((0..self.partitions).map(partition).collect());
-        let request = ListOffsetsRequest::default().with_replica_id((-1).into());
+        let request = ListOffsetsRequest::default().with_replica_id(CONSUMER_REPLICA_ID.into());
         let request = request.with_topics(vec![topic]);
+
         let first_error = |response: &ListOffsetsResponse| {
             let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
             partitions
                 .find_map(|partition| (partition.error_code != 0).then_some(partition.error_code))
         };
-        let response =
-            self.connect()?.retry_until(&request, 4, |response| first_error(response).is_none())?;
+        let response = self.connect()?.retry_until(&request, LIST_OFFSETS_VERSION, |response| {
+            first_error(response).is_none()
+        })?;
         if let Some(error) = first_error(&response) {
             bail!("failed to list end offsets: error code {error}");
         }
+
         let mut partitions: Vec<_> =
             response.topics.into_iter().flat_map(|topic| topic.partitions).collect();
         partitions.sort_unstable_by_key(|partition| partition.partition_index);
@@ -166,13 +203,12 @@ impl BenchmarkTarget {
         self.pid.map(|pid| UsageMeter::start(&ProcessStatsReader::for_pid(pid)?)).transpose()
     }
 
-    /// Runs each client on its own thread, starting them all at once. Returns their results, the
-    /// total elapsed time and the broker's usage meter.
+    /// Runs each client on its own thread, starting them all at once.
     fn run_clients<C: Send, T: Send>(
         &self,
         clients: Vec<C>,
         run: impl Fn(C) -> Result<T> + Sync,
-    ) -> Result<(Vec<T>, Duration, Option<UsageMeter>)> {
+    ) -> Result<FinishedClients<T>> {
         let barrier = &Barrier::new(clients.len() + 1);
         let run = &run;
         thread::scope(|scope| {
@@ -183,13 +219,15 @@ impl BenchmarkTarget {
                 })
             };
             let threads: Vec<_> = clients.into_iter().map(spawn).collect();
+
             let meter = self.start_meter();
             barrier.wait();
             let started = Instant::now();
             let results = threads
                 .into_iter()
-                .map(|thread| thread.join().map_err(|_| anyhow!("a client panicked"))?);
-            Ok((results.collect::<Result<_>>()?, started.elapsed(), meter?))
+                .map(|thread| thread.join().map_err(|_| anyhow!("a client panicked"))?)
+                .collect::<Result<_>>()?;
+            Ok(FinishedClients { results, elapsed: started.elapsed(), meter: meter? })
         })
     }
 }
@@ -201,17 +239,18 @@ fn encode_frame<M: Encodable + HeaderVersion>(
     version: i16,
     frame: &mut BytesMut,
 ) -> Result<()> {
-    frame.put_i32(0);
+    debug_assert!(frame.is_empty());
+    frame.put_i32(0); // The length, which is filled in below.
     header.encode(frame, M::header_version(version))?;
     message.encode(frame, version)?;
-    let length = i32::try_from(frame.len() - 4)?;
-    frame[..4].copy_from_slice(&length.to_be_bytes());
+    let length = i32::try_from(frame.len() - LENGTH_PREFIX_BYTES)?;
+    frame[..LENGTH_PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
     Ok(())
 }
 
 /// Reads a frame and returns it without its length prefix.
 fn read_frame(stream: &mut impl Read) -> io::Result<Vec<u8>> {
-    let mut length = [0; 4];
+    let mut length = [0; LENGTH_PREFIX_BYTES];
     stream.read_exact(&mut length)?;
     let mut frame = vec![0; u32::from_be_bytes(length) as usize];
     stream.read_exact(&mut frame)?;
@@ -222,8 +261,5 @@ fn read_frame(stream: &mut impl Read) -> io::Result<Vec<u8>> {
 fn broker_metrics(meter: Option<UsageMeter>, records: f64) -> Result<Vec<Metric>> {
     let Some(meter) = meter else { return Ok(Vec::new()) };
     let usage = meter.current_usage()?;
-    Ok(vec![
-        ("cpu_s_per_million", usage.cpu.as_secs_f64() * 1e6 / records),
-        crate::metrics::peak_memory_metric(&usage),
-    ])
+    Ok(vec![cpu_metric(&usage, records), peak_memory_metric(&usage)])
 }

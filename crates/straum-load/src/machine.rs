@@ -27,8 +27,9 @@ impl MachineInfo {
 }
 
 fn cpu_model(cpuinfo: &str) -> Option<String> {
-    let model = cpuinfo.lines().find(|line| line.starts_with("model name"))?;
-    Some(model.split_once(':')?.1.trim().to_owned())
+    let line = cpuinfo.lines().find(|line| line.starts_with("model name"))?;
+    let (_, model) = line.split_once(':')?;
+    Some(model.trim().to_owned())
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ use metrics::format_value;
 use node::{NodeRole, NodeSpec};
 use report::ModeResults;
 
-/// Exit codes, matching those of `straum-check` that have the same meaning.
+/// Exit codes, which mean the same as in `straum-check`.
 const EXIT_BAD_ARGUMENTS: u8 = 254;
 const EXIT_FAILED: u8 = 255;
 
@@ -71,9 +71,11 @@ fn node_specs(options: &MaelstromOptions) -> Result<Vec<NodeSpec>> {
         bin: options.bin.clone(),
         args: options.node_args.clone(),
     };
-    let reference = options.reference.clone();
-    let reference =
-        reference.map(|bin| NodeSpec { role: NodeRole::Reference, bin, args: Vec::new() });
+    let reference = options.reference.clone().map(|bin| NodeSpec {
+        role: NodeRole::Reference,
+        bin,
+        args: Vec::new(),
+    });
     let bin = env::current_exe()
         .context("cannot locate the straum-load executable to start the baseline")?;
     let baseline = NodeSpec { role: NodeRole::Baseline, bin, args: vec!["baseline".into()] };
@@ -92,6 +94,7 @@ fn run_mode(options: &MaelstromOptions, mode: Mode, specs: &[NodeSpec]) -> Resul
                 Mode::Window => window::run_window(options, spec),
                 Mode::Ping => ping::run_ping(options, spec),
             }?;
+
             let mode = mode.name();
             let role = spec.role.name();
             let summary =

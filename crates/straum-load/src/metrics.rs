@@ -4,18 +4,33 @@ use std::time::Duration;
 
 use crate::usage::ResourceUsage;
 
+/// A key and its value in the report.
 pub(crate) type Metric = (&'static str, f64);
 
-/// The name and per-mille rank of each reported percentile.
-const PERCENTILES: [(&str, usize); 5] =
-    [("p50_us", 500), ("p95_us", 950), ("p99_us", 990), ("p99_9_us", 999), ("max_us", 1000)];
+const MILLION: f64 = 1e6;
+const MICROSECONDS_PER_SECOND: f64 = 1e6;
+const BYTES_PER_MB: f64 = 1e6;
+const BYTES_PER_KIB: u64 = 1024;
+
+struct Percentile {
+    name: &'static str,
+    per_mille: usize,
+}
+
+const PERCENTILES: [Percentile; 5] = [
+    Percentile { name: "p50_us", per_mille: 500 },
+    Percentile { name: "p95_us", per_mille: 950 },
+    Percentile { name: "p99_us", per_mille: 990 },
+    Percentile { name: "p99_9_us", per_mille: 999 },
+    Percentile { name: "max_us", per_mille: 1000 },
+];
 
 /// Returns the throughput, CPU and memory metrics for `count` requests.
 pub(crate) fn throughput_metrics(usage: &ResourceUsage, count: u64) -> Vec<Metric> {
     let count = to_f64(count);
     vec![
         ("rate_per_s", count / usage.elapsed.as_secs_f64()),
-        ("cpu_s_per_million", usage.cpu.as_secs_f64() * 1e6 / count),
+        cpu_metric(usage, count),
         peak_memory_metric(usage),
     ]
 }
@@ -28,16 +43,25 @@ pub(crate) fn latency_metrics(usage: &ResourceUsage, latencies: Vec<Duration>) -
 
 pub(crate) fn latency_percentiles(mut latencies: Vec<Duration>) -> Vec<Metric> {
     latencies.sort_unstable();
-    let to_metric = |&(name, per_mille): &(&'static str, usize)| {
+    let to_metric = |&Percentile { name, per_mille }: &Percentile| {
         let rank = (latencies.len() * per_mille).div_ceil(1000);
         let latency = latencies.get(rank.saturating_sub(1))?;
-        Some((name, latency.as_secs_f64() * 1e6))
+        Some((name, latency.as_secs_f64() * MICROSECONDS_PER_SECOND))
     };
     PERCENTILES.iter().filter_map(to_metric).collect()
 }
 
+/// Returns the CPU time per million requests or records, of which there were `count`.
+pub(crate) fn cpu_metric(usage: &ResourceUsage, count: f64) -> Metric {
+    ("cpu_s_per_million", usage.cpu.as_secs_f64() * MILLION / count)
+}
+
 pub(crate) fn peak_memory_metric(usage: &ResourceUsage) -> Metric {
-    ("peak_mb", f64::from(usage.peak_kib) * 1024.0 / 1e6)
+    ("peak_mb", to_megabytes(u64::from(usage.peak_kib) * BYTES_PER_KIB))
+}
+
+pub(crate) fn to_megabytes(bytes: u64) -> f64 {
+    to_f64(bytes) / BYTES_PER_MB
 }
 
 /// Returns the median, or `None` if `values` is empty.

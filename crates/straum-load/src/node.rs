@@ -23,6 +23,7 @@ use crate::watchdog::{WaitSequence, Watchdog};
 
 /// The watchdog's check interval. A node that produces no output between two checks is killed.
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(30);
+/// The number of final stderr lines that an error message quotes.
 const STDERR_LINES: usize = 20;
 /// Longer stderr lines are split.
 const STDERR_LINE_BYTES: u64 = 1000;
@@ -79,7 +80,8 @@ pub(crate) fn run_with_node<T>(
 
 impl NodeProcess {
     fn spawn(spec: &NodeSpec) -> Result<Self> {
-        let mut running = signals::lock_running_node(); // Blocks the signal handler until the PID is recorded.
+        // The lock blocks the signal handler until the PID is recorded.
+        let mut running = signals::lock_running_node();
         let mut child = Command::new(&spec.bin)
             .args(&spec.args)
             .stdin(Stdio::piped())
@@ -89,6 +91,7 @@ impl NodeProcess {
             .spawn()
             .with_context(|| format!("cannot start {}", spec.bin.display()))?;
         *running = Some(Pid::from_child(&child));
+
         let waits = WaitSequence::default();
         let stdout = child.stdout.take().context("no stdout")?;
         let stderr = child.stderr.take().context("no stderr")?;
@@ -114,7 +117,7 @@ impl NodeProcess {
         self.waits.track(|| stdin.write_all(lines)).context("stopped reading requests")
     }
 
-    /// Runs `write` on a separate thread while this thread runs `read`.
+    /// Runs `write` on a separate thread while this thread runs `read`. Returns both results.
     pub(crate) fn write_and_read<W: Send, R>(
         &mut self,
         write: impl FnOnce(&mut Option<ChildStdin>) -> io::Result<W> + Send,
@@ -125,7 +128,8 @@ impl NodeProcess {
             let writer = scope.spawn(move || write(stdin));
             let read = read(replies);
             if read.is_err() {
-                replies.close(); // Otherwise the node could block on us, and the writer on the node.
+                // Otherwise the node could block on its full stdout, and the writer on the node.
+                replies.close();
             }
             let written = waits.track(|| writer.join()).map_err(|_| anyhow!("the writer panicked"));
             let read = read?;
@@ -138,7 +142,8 @@ impl NodeProcess {
         let stdout = self.replies.source()?;
         let mut fds = [PollFd::new(stdin, PollFlags::OUT), PollFd::new(stdout, PollFlags::IN)];
         self.waits.track(|| retry_on_intr(|| poll(&mut fds, None)))?;
-        Ok(!fds[1].revents().is_empty())
+        let [_, stdout] = fds;
+        Ok(!stdout.revents().is_empty())
     }
 
     /// Closes the node's stdin, drains its replies, and checks that there were `expected` in total.
@@ -155,8 +160,10 @@ impl NodeProcess {
         self.waits.track(|| signals::wait_for_exit(Pid::from_child(&self.child)));
         *signals::lock_running_node() = None;
         let status = self.child.wait()?;
+
         let stderr = self.waits.track(|| self.stderr.join()).unwrap_or_default();
         let was_killed = self.watchdog.disarm();
+
         let checked = outcome.and_then(|value| {
             ensure!(status.success(), "replied to all requests but exited with an error");
             Ok(value)

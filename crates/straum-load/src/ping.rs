@@ -12,30 +12,37 @@ use crate::replies::check_ok;
 use crate::requests::PregeneratedRequests;
 use crate::usage::{ResourceUsage, UsageMeter};
 
+/// The result of sending requests one at a time.
+pub(crate) struct RoundTrips {
+    usage: ResourceUsage,
+    pub(crate) latencies: Vec<Duration>,
+}
+
 /// Runs `ping` mode: sends only, sharing one core with the node.
 pub(crate) fn run_ping(options: &MaelstromOptions, spec: &NodeSpec) -> Result<Vec<Metric>> {
     let requests = PregeneratedRequests::generate_sends(options, options.round_trips);
-    let (usage, round_trips) = node::run_with_node(spec, CorePlacement::Shared, |node| {
-        measure_round_trips(node, &requests)
-    })?;
-    Ok(metrics::latency_metrics(&usage, round_trips))
+    let RoundTrips { usage, latencies } =
+        node::run_with_node(spec, CorePlacement::Shared, |node| {
+            measure_round_trips(node, &requests)
+        })?;
+    Ok(metrics::latency_metrics(&usage, latencies))
 }
 
 /// Times each request's round trip. Reply validation is not included in the time.
 pub(crate) fn measure_round_trips(
     node: &mut NodeProcess,
     requests: &PregeneratedRequests,
-) -> Result<(ResourceUsage, Vec<Duration>)> {
-    let mut round_trips = Vec::with_capacity(usize::try_from(requests.count)?);
+) -> Result<RoundTrips> {
+    let mut latencies = Vec::with_capacity(usize::try_from(requests.count)?);
     let meter = UsageMeter::start(&node.stats)?;
     for line in requests.lines.split_inclusive(|&byte| byte == b'\n') {
         let sent_at = Instant::now();
         node.write(line)?;
         let reply = node.replies.read_reply()?;
-        round_trips.push(sent_at.elapsed());
+        latencies.push(sent_at.elapsed());
         check_ok(reply)?;
     }
     let usage = meter.current_usage()?;
     node.finish(requests.count)?;
-    Ok((usage, round_trips))
+    Ok(RoundTrips { usage, latencies })
 }

@@ -25,7 +25,7 @@ pub(crate) struct ReplyReader<R> {
     source: Option<R>,
     buffer: Vec<u8>,
     /// The number of valid bytes in the buffer: the latest read, preceded by the tail of the
-    /// previous one.
+    /// previous read.
     filled: usize,
     error_finder: Finder<'static>,
     reply_count: u64,
@@ -134,11 +134,13 @@ impl<R: Read> ReplyReader<R> {
     /// Performs one read and returns the number of replies that it completed, or `None` at the end
     /// of the stream.
     pub(crate) fn read_and_count(&mut self) -> Result<Option<u64>> {
-        // An error marker may straddle two reads.
+        // An error marker may straddle two reads, so keep the previous read's last bytes. They are
+        // too few to hold a whole marker, which would be counted twice.
         let carried = usize::min(self.filled, ERROR_TYPE.len() - 1);
         self.buffer.copy_within(self.filled - carried..self.filled, 0);
         let length = self.read_into_buffer(carried)?;
         self.filled = carried + length;
+
         let chunk = &self.buffer[..self.filled];
         let completed = memchr::memchr_iter(b'\n', &chunk[carried..]).count() as u64;
         self.reply_count += completed;
@@ -146,8 +148,9 @@ impl<R: Read> ReplyReader<R> {
             self.error_count += 1;
             self.first_error.get_or_insert_with(|| excerpt(line_containing(chunk, position)));
         }
-        // Validate only one reply per read. Validating all of them would slow down the fastest
-        // nodes.
+
+        // Validate only one reply per read. Validating every reply would make the load generator
+        // the bottleneck for the fastest nodes.
         if self.first_invalid.is_none() {
             self.first_invalid = last_complete_line(chunk).and_then(describe_invalid_reply);
         }
@@ -200,12 +203,15 @@ mod tests {
     use super::*;
 
     /// A reader that returns a few bytes at a time.
-    struct ChunkedReader(&'static [u8], usize);
+    struct ChunkedReader {
+        remaining: &'static [u8],
+        step: usize,
+    }
 
     impl Read for ChunkedReader {
         fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
-            let length = self.1;
-            self.0.take(length as u64).read(buffer).inspect(|&read| self.0 = &self.0[read..])
+            let length = self.step.min(buffer.len());
+            self.remaining.read(&mut buffer[..length])
         }
     }
 
@@ -217,7 +223,7 @@ mod tests {
     fn error_split_across_reads_is_counted_once() {
         let stream = b"{\"type\":\"send_ok\"}\n{\"type\": \"error\",\"code\":10}\n{}\n";
         for step in 1..=stream.len() {
-            let mut replies = reply_reader(ChunkedReader(stream, step));
+            let mut replies = reply_reader(ChunkedReader { remaining: stream, step });
             let error = replies.finish(3).unwrap_err().to_string();
             assert!(error.starts_with("sent 1 error replies"), "{error}");
             assert_eq!(replies.reply_count, 3);
@@ -264,7 +270,9 @@ mod tests {
 
     #[test]
     fn init_reply_is_validated() {
-        reply_reader(ChunkedReader(b"{\"type\":\"init_ok\"}\n", 3)).read_init_ok().unwrap();
+        reply_reader(ChunkedReader { remaining: b"{\"type\":\"init_ok\"}\n", step: 3 })
+            .read_init_ok()
+            .unwrap();
         reply_reader(&b"hello\n"[..]).read_init_ok().unwrap_err();
         reply_reader(&b"{\"type\":\"init_ok\"}"[..]).read_init_ok().unwrap_err();
     }
@@ -272,7 +280,7 @@ mod tests {
     #[test]
     fn split_and_long_replies_are_reassembled() {
         for step in [1, 7, 100_000] {
-            let mut replies = reply_reader(ChunkedReader(b"{\"first\":1}\n", step));
+            let mut replies = reply_reader(ChunkedReader { remaining: b"{\"first\":1}\n", step });
             assert_eq!(replies.read_reply().unwrap(), b"{\"first\":1}\n");
         }
         let long = "-".repeat(3 * READ_BYTES) + "\n";

@@ -11,6 +11,9 @@ use crate::machine::MachineInfo;
 use crate::metrics::{Metric, format_value, median};
 use crate::node::NodeRole;
 
+/// The number of columns in the table, including the two for a reference node.
+const COLUMN_COUNT: usize = 7;
+
 /// The medians of one metric in one mode.
 pub(crate) struct ReportRow {
     mode: Mode,
@@ -21,7 +24,7 @@ pub(crate) struct ReportRow {
 }
 
 impl ReportRow {
-    fn cells(&self) -> [String; 7] {
+    fn cells(&self) -> [String; COLUMN_COUNT] {
         let ratio = |other: f64| format!("{:.2}", self.node / other);
         [
             self.mode.name().to_owned(),
@@ -90,7 +93,7 @@ fn to_table(rows: &[ReportRow]) -> String {
     cells.map(|cells| format_line(&cells, has_reference)).collect()
 }
 
-fn format_line(cells: &[String; 7], has_reference: bool) -> String {
+fn format_line(cells: &[String; COLUMN_COUNT], has_reference: bool) -> String {
     let [mode, metric, node, reference, baseline, ratio, reference_ratio] = cells;
     let prefix = format!("{mode:8}  {metric:17}  {node:>10}");
     if has_reference {

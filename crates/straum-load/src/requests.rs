@@ -50,7 +50,7 @@ impl SendRequestWriter {
     }
 
     /// Appends a `send` to the next key in round-robin order.
-    pub(crate) fn write(self, lines: &mut Vec<u8>, number: u64) {
+    fn write(self, lines: &mut Vec<u8>, number: u64) {
         self.write_to_key(lines, number % u64::from(self.keys), number);
     }
 
@@ -71,11 +71,13 @@ impl SendRequestWriter {
             return lines.extend_from_slice(digits);
         };
         lines.push(b'"');
-        lines.resize(lines.len() + (bytes as usize).saturating_sub(digits.len()), b'0');
+        let padding_bytes = (bytes as usize).saturating_sub(digits.len());
+        lines.resize(lines.len() + padding_bytes, b'0');
         lines.extend_from_slice(digits);
         lines.push(b'"');
     }
 }
+
 /// Appends a `poll` request.
 pub(crate) fn write_poll(
     lines: &mut Vec<u8>,

@@ -14,20 +14,23 @@ use rustix::process::{Pid, Signal, kill_process_group};
 /// the load generator is waiting. A wait ends at the first byte, so a long reply does not count as
 /// a stall.
 #[derive(Clone, Default)]
-pub(crate) struct WaitSequence(Arc<AtomicU64>);
+pub(crate) struct WaitSequence {
+    counter: Arc<AtomicU64>,
+}
 
 impl WaitSequence {
     /// Runs `wait`, which may block on the node indefinitely, and counts it as a wait. Calls must
     /// not be nested.
     pub(crate) fn track<T>(&self, wait: impl FnOnce() -> T) -> T {
-        self.0.fetch_add(1, Ordering::Relaxed);
+        let before = self.counter.fetch_add(1, Ordering::Relaxed);
+        debug_assert!(!is_waiting(before), "waits must not be nested");
         let result = wait();
-        self.0.fetch_add(1, Ordering::Relaxed);
+        self.counter.fetch_add(1, Ordering::Relaxed);
         result
     }
 
     fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
+        self.counter.load(Ordering::Relaxed)
     }
 }
 
@@ -65,7 +68,11 @@ impl Watchdog {
 
 /// Returns whether the same wait has been in progress since the previous check.
 fn is_stalled(previous: u64, current: u64) -> bool {
-    current == previous && current % 2 == 1
+    current == previous && is_waiting(current)
+}
+
+fn is_waiting(counter: u64) -> bool {
+    counter % 2 == 1
 }
 
 #[cfg(test)]

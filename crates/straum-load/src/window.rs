@@ -37,6 +37,7 @@ fn measure_with_window(
     let count = usize::try_from(requests.count)?;
     let mut window = RequestWindow::new(&requests.lines, size);
     window.latencies.reserve(count);
+
     let meter = UsageMeter::start(&node.stats)?;
     while window.latencies.len() < count {
         window.write(&mut stdin)?;
@@ -48,6 +49,7 @@ fn measure_with_window(
         };
         window.record_replies(replies).context("sent more replies than requests")?;
     }
+
     let usage = meter.current_usage()?;
     drop(stdin);
     node.finish(requests.count)?;
@@ -60,10 +62,16 @@ struct RequestWindow<'r> {
     unsent: &'r [u8],
     /// Requests that are in the window but not yet written.
     unwritten: &'r [u8],
-    /// When each group of requests entered the window, and its size, oldest first.
-    in_flight: VecDeque<(Instant, usize)>,
+    /// Oldest first.
+    in_flight: VecDeque<InFlightRequests>,
     free_slots: usize,
     latencies: Vec<Duration>,
+}
+
+/// Requests that entered the window together, and have no reply yet.
+struct InFlightRequests {
+    entered_at: Instant,
+    count: usize,
 }
 
 impl<'r> RequestWindow<'r> {
@@ -95,14 +103,14 @@ impl<'r> RequestWindow<'r> {
         Ok(())
     }
 
+    /// Moves one unsent request into each free slot.
     fn fill_window(&mut self) {
-        let ends = memchr::memchr_iter(b'\n', self.unsent).take(self.free_slots);
-        let (count, end) = ends.fold((0, 0), |(count, _), newline| (count + 1, newline + 1));
-        if count > 0 {
-            (self.unwritten, self.unsent) = self.unsent.split_at(end);
-            self.free_slots -= count;
-            self.in_flight.push_back((Instant::now(), count));
-        }
+        let newlines = memchr::memchr_iter(b'\n', self.unsent).take(self.free_slots);
+        let Some((last_index, last_newline)) = newlines.enumerate().last() else { return };
+        let count = last_index + 1;
+        (self.unwritten, self.unsent) = self.unsent.split_at(last_newline + 1);
+        self.free_slots -= count;
+        self.in_flight.push_back(InFlightRequests { entered_at: Instant::now(), count });
     }
 
     /// Completes the oldest `replies` requests. Returns `None` if fewer are in flight.
@@ -110,11 +118,12 @@ impl<'r> RequestWindow<'r> {
         let now = Instant::now();
         let mut replies = usize::try_from(replies).ok()?;
         while replies > 0 {
-            let (entered_at, requests) = self.in_flight.front_mut()?;
-            let completed = usize::min(replies, *requests);
-            self.latencies.extend(iter::repeat_n(now.duration_since(*entered_at), completed));
-            *requests -= completed;
-            if *requests == 0 {
+            let oldest = self.in_flight.front_mut()?;
+            let completed = usize::min(replies, oldest.count);
+            let latency = now.duration_since(oldest.entered_at);
+            self.latencies.extend(iter::repeat_n(latency, completed));
+            oldest.count -= completed;
+            if oldest.count == 0 {
                 self.in_flight.pop_front();
             }
             replies -= completed;
@@ -152,7 +161,10 @@ mod tests {
         let mut window = RequestWindow::new(LINES, 5);
         window.fill_window();
         let earlier = Instant::now().checked_sub(Duration::from_secs(9)).unwrap();
-        window.in_flight = VecDeque::from([(earlier, 1), (Instant::now(), 4)]);
+        window.in_flight = VecDeque::from([
+            InFlightRequests { entered_at: earlier, count: 1 },
+            InFlightRequests { entered_at: Instant::now(), count: 4 },
+        ]);
         window.record_replies(3).unwrap();
         let long: Vec<_> =
             window.latencies.iter().map(|latency| *latency >= Duration::from_secs(9)).collect();

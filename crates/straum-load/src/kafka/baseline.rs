@@ -24,6 +24,15 @@ use super::{encode_frame, read_frame};
 /// makes each fsync as cheap as possible.
 const FILE_BYTES: usize = 256 * 1024 * 1024;
 
+/// The size of each write that fills the file with zeros.
+const ZERO_FILL_BYTES: usize = 1024 * 1024;
+
+/// The prefix of a request that is copied to decode its header. It fits the headers of our clients.
+const MAX_HEADER_BYTES: usize = 64;
+
+/// Later header versions only append tagged fields, so this version decodes them too.
+const REQUEST_HEADER_VERSION: i16 = 1;
+
 #[derive(Debug, Args)]
 pub(crate) struct BaselineCommand {
     /// Address to listen on.
@@ -42,19 +51,21 @@ struct PendingAppend {
 }
 
 impl BaselineCommand {
-    pub(crate) fn run(&self) -> Result<()> {
+    pub(super) fn run(&self) -> Result<()> {
         let file = File::create(&self.file).context("cannot create the file")?;
-        let zeros = vec![0; 1 << 20];
+        let zeros = vec![0; ZERO_FILL_BYTES];
         for offset in (0..FILE_BYTES).step_by(zeros.len()) {
             file.write_all_at(&zeros, offset as u64)?;
         }
         file.sync_all()?;
+
         let listener = TcpListener::bind(&self.listen).context("cannot listen")?;
         let (appends, pending) = mpsc::channel();
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let appends = appends.clone();
-                thread::spawn(move || serve_connection(stream, &appends)); // On any error the connection closes, which the client detects.
+                // On any error the connection closes, which the client detects.
+                thread::spawn(move || serve_connection(stream, &appends));
             }
         });
         run_group_commit(&file, &pending)
@@ -86,8 +97,8 @@ fn serve_connection(mut stream: TcpStream, appends: &Sender<PendingAppend>) -> R
     stream.set_nodelay(true)?;
     loop {
         let request = read_frame(&mut stream)?;
-        let mut head = Bytes::copy_from_slice(&request[..request.len().min(64)]);
-        let header = RequestHeader::decode(&mut head, 1)?;
+        let mut head = Bytes::copy_from_slice(&request[..request.len().min(MAX_HEADER_BYTES)]);
+        let header = RequestHeader::decode(&mut head, REQUEST_HEADER_VERSION)?;
         let response = match ApiKey::try_from(header.request_api_key) {
             Ok(ApiKey::Produce) => {
                 let response = encode_response(&header, &ProduceResponse::default())?;

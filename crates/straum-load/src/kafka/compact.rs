@@ -12,8 +12,11 @@ use kafka_protocol::messages::{DescribeLogDirsRequest, IncrementalAlterConfigsRe
 use kafka_protocol::protocol::StrBytes;
 
 use super::BenchmarkTarget;
-use crate::metrics::{Metric, peak_memory_metric, to_f64};
+use crate::metrics::{Metric, peak_memory_metric, to_megabytes};
 use crate::usage::UsageMeter;
+
+const INCREMENTAL_ALTER_CONFIGS_VERSION: i16 = 1;
+const DESCRIBE_LOG_DIRS_VERSION: i16 = 1;
 
 /// The interval at which the topic's size is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -32,11 +35,12 @@ pub(crate) struct CompactCommand {
 }
 
 impl CompactCommand {
-    pub(crate) fn run(&self) -> Result<Vec<Metric>> {
+    pub(super) fn run(&self) -> Result<Vec<Metric>> {
         let initial_bytes = self.topic_size_bytes()?;
         ensure!(initial_bytes > 0, "the topic has no records");
         let meter = self.target.start_meter()?;
         self.enable_compaction()?;
+
         let started = Instant::now();
         let mut size_bytes = initial_bytes;
         let mut last_change = started;
@@ -52,10 +56,11 @@ impl CompactCommand {
                 usage = meter.as_ref().map(UsageMeter::current_usage).transpose()?;
             }
         }
+
         let mut metrics = vec![
             ("seconds", (last_change - started).as_secs_f64()),
-            ("mb_before", to_f64(initial_bytes) / 1e6),
-            ("mb_after", to_f64(size_bytes) / 1e6),
+            ("mb_before", to_megabytes(initial_bytes)),
+            ("mb_after", to_megabytes(size_bytes)),
         ];
         if let Some(usage) = usage {
             metrics.extend([("cpu_s", usage.cpu.as_secs_f64()), peak_memory_metric(&usage)]);
@@ -75,17 +80,17 @@ impl CompactCommand {
             .with_resource_name(self.target.topic_name().0)
             .with_configs(configs.map(config).to_vec());
         let request = IncrementalAlterConfigsRequest::default().with_resources(vec![topic]);
-        let response = self.target.connect()?.send_and_receive(&request, 1)?;
+        let response =
+            self.target.connect()?.send_and_receive(&request, INCREMENTAL_ALTER_CONFIGS_VERSION)?;
         let failure = response.responses.iter().find(|response| response.error_code != 0);
         ensure!(failure.is_none(), "failed to enable compaction: {failure:?}");
         Ok(())
     }
 
     fn topic_size_bytes(&self) -> Result<u64> {
-        let response = self
-            .target
-            .connect()?
-            .send_and_receive(&DescribeLogDirsRequest::default().with_topics(None), 1)?;
+        let request = DescribeLogDirsRequest::default().with_topics(None);
+        let response =
+            self.target.connect()?.send_and_receive(&request, DESCRIBE_LOG_DIRS_VERSION)?;
         let topics = response.results.iter().flat_map(|dir| &dir.topics);
         let matching = topics.filter(|topic| topic.name == self.target.topic_name());
         let sizes =

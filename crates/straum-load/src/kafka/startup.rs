@@ -24,7 +24,7 @@ pub(crate) struct StartupCommand {
 impl StartupCommand {
     /// Polls until a fetch returns records. The broker should be started at the same time as this
     /// call.
-    pub(crate) fn run(&self) -> Result<Vec<Metric>> {
+    pub(super) fn run(&self) -> Result<Vec<Metric>> {
         let started = Instant::now();
         loop {
             match self.fetch_first_records() {

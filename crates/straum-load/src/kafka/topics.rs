@@ -22,20 +22,24 @@ pub(crate) struct TopicsCommand {
 }
 
 impl TopicsCommand {
-    pub(crate) fn run(&self) -> Result<Vec<Metric>> {
+    pub(super) fn run(&self) -> Result<Vec<Metric>> {
         let name =
             |number| TopicName(StrBytes::from_string(format!("{}-{number}", self.target.topic)));
         let names = [self.target.topic_name()].into_iter().chain((1..self.topics).map(name));
         let names: Vec<TopicName> = names.collect();
+
         let meter = self.target.start_meter()?;
         let started = Instant::now();
         for names in names.chunks(TOPICS_PER_REQUEST) {
             self.target.create_topics(names.to_vec())?;
         }
         let elapsed = started.elapsed().as_secs_f64();
-        self.target.end_offsets()?; // Kafka responds before a new topic is usable.
-        let metrics =
-            vec![("seconds", elapsed), ("topics_per_s", to_f64(names.len() as u64) / elapsed)];
-        Ok(metrics.into_iter().chain(broker_metrics(meter, to_f64(names.len() as u64))?).collect())
+        // Kafka responds before a new topic is usable, so wait until the first topic has offsets.
+        self.target.end_offsets()?;
+
+        let count = to_f64(names.len() as u64);
+        let mut metrics = vec![("seconds", elapsed), ("topics_per_s", count / elapsed)];
+        metrics.extend(broker_metrics(meter, count)?);
+        Ok(metrics)
     }
 }

@@ -25,7 +25,20 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::TOPIC;
 use super::connection::AsyncConnection;
-use super::stats::GroupStats;
+use super::stats::{GroupStats, MemberIndex};
+
+const FIND_COORDINATOR_VERSION: i16 = 2;
+const JOIN_GROUP_VERSION: i16 = 5;
+const SYNC_GROUP_VERSION: i16 = 3;
+const HEARTBEAT_VERSION: i16 = 3;
+const OFFSET_COMMIT_VERSION: i16 = 7;
+const LEAVE_GROUP_VERSION: i16 = 3;
+
+/// The version of subscriptions and assignments. It precedes each encoded message.
+const CONSUMER_PROTOCOL_VERSION: i16 = 0;
+
+/// The generation in the requests of a member that has not joined.
+const NO_GENERATION: i32 = -1;
 
 /// The Java consumer's defaults.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
@@ -39,11 +52,16 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(305);
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
+/// Limits the exponent of the backoff, so that it cannot overflow.
+const MAX_BACKOFF_DOUBLINGS: u32 = 10;
+
+/// The fraction by which a backoff varies at random in either direction, as in the Java client.
+const BACKOFF_JITTER: f64 = 0.2;
+
 pub(super) struct Member {
     stats: Rc<RefCell<GroupStats>>,
     brokers: Rc<Vec<String>>,
-    /// The group's index, and this member's index within the group.
-    indexes: (usize, usize),
+    index: MemberIndex,
     group: GroupId,
     connection: Option<AsyncConnection>,
     is_connected_to_coordinator: bool,
@@ -79,13 +97,13 @@ impl Member {
     pub(super) fn new(
         stats: &Rc<RefCell<GroupStats>>,
         brokers: &Rc<Vec<String>>,
-        indexes: (usize, usize),
+        index: MemberIndex,
     ) -> Self {
         Self {
             stats: Rc::clone(stats),
             brokers: Rc::clone(brokers),
-            indexes,
-            group: GroupId(StrBytes::from_string(format!("straum-load-{}", indexes.0))),
+            index,
+            group: GroupId(StrBytes::from_string(format!("straum-load-{}", index.group))),
             connection: None,
             is_connected_to_coordinator: false,
             id: StrBytes::default(),
@@ -150,21 +168,22 @@ impl Member {
             }
             RequestError::Rejected(_) => {}
         }
-        let backoff =
-            (RETRY_BACKOFF * 2_u32.pow(self.consecutive_errors.min(10))).min(MAX_RETRY_BACKOFF);
+
+        let backoff = retry_backoff(self.consecutive_errors);
         self.consecutive_errors += 1;
-        sleep(backoff.mul_f64(0.8 + 0.4 * fastrand::f64())).await;
+        sleep(backoff).await;
     }
 
-    /// Looks up the coordinator through the connected broker, or a random one, and connects to it
-    /// if necessary.
+    /// Looks up the coordinator through the connected broker, or else through a random broker.
+    /// Then connects to the coordinator if necessary.
     async fn find_coordinator(&mut self) -> Result<(), RequestError> {
         if self.connection.is_none() {
             let broker = fastrand::choice(&*self.brokers).context("no brokers available")?;
             self.connection = Some(AsyncConnection::open(broker.clone()).await?);
         }
         let request = FindCoordinatorRequest::default().with_key(self.group.0.clone());
-        let response = self.send_and_receive(&request, 2, REQUEST_TIMEOUT).await?;
+        let response =
+            self.send_and_receive(&request, FIND_COORDINATOR_VERSION, REQUEST_TIMEOUT).await?;
         check_error_code(response.error_code)?;
         let address = format!("{}:{}", response.host.as_str(), response.port);
         if self.connection.as_ref().is_none_or(|connection| connection.address != address) {
@@ -182,7 +201,8 @@ impl Member {
         }
         check_error_code(joined.error_code)?;
         self.id = joined.member_id;
-        // Only the leader receives the member list.
+
+        // Only the leader receives the member list, so the other members send no assignments.
         let assignments = joined.members.into_iter().zip(0..).map(|(member, partition)| {
             let partition = TopicPartition::default().with_partitions(vec![partition]);
             let partition = partition.with_topic(topic_name());
@@ -196,19 +216,22 @@ impl Member {
             .with_generation_id(joined.generation_id)
             .with_member_id(self.id.clone())
             .with_assignments(assignments.collect::<anyhow::Result<_>>()?);
-        let mut synced = self.send_and_receive(&request, 3, JOIN_TIMEOUT).await?;
+        let mut synced = self.send_and_receive(&request, SYNC_GROUP_VERSION, JOIN_TIMEOUT).await?;
         check_error_code(synced.error_code)?;
-        synced.assignment.advance(2);
-        let assignment = ConsumerProtocolAssignment::decode(&mut synced.assignment, 0)?;
+
+        synced.assignment.advance(size_of_val(&CONSUMER_PROTOCOL_VERSION));
+        let assignment =
+            ConsumerProtocolAssignment::decode(&mut synced.assignment, CONSUMER_PROTOCOL_VERSION)?;
         let partition =
             assignment.assigned_partitions.first().and_then(|topic| topic.partitions.first());
         self.partition = *partition.context("member was assigned no partition")?;
         self.generation = Some(joined.generation_id);
+
         // Stagger the members, so that some member is always sending a request and notices a
         // coordinator outage.
         self.next_heartbeat = Instant::now() + HEARTBEAT_INTERVAL.mul_f64(fastrand::f64());
         self.next_commit = Instant::now() + COMMIT_INTERVAL.mul_f64(fastrand::f64());
-        self.stats.borrow_mut().record_join(self.indexes, joined.generation_id);
+        self.stats.borrow_mut().record_join(self.index, joined.generation_id);
         Ok(())
     }
 
@@ -225,7 +248,7 @@ impl Member {
             .with_member_id(self.id.clone())
             .with_protocol_type(StrBytes::from_static_str("consumer"))
             .with_protocols(vec![protocol]);
-        self.send_and_receive(&request, 5, JOIN_TIMEOUT).await
+        self.send_and_receive(&request, JOIN_GROUP_VERSION, JOIN_TIMEOUT).await
     }
 
     async fn heartbeat(&mut self) -> Result<(), RequestError> {
@@ -233,9 +256,10 @@ impl Member {
         self.next_heartbeat = Instant::now() + HEARTBEAT_INTERVAL;
         let request = HeartbeatRequest::default()
             .with_group_id(self.group.clone())
-            .with_generation_id(self.generation.unwrap_or(-1))
+            .with_generation_id(self.generation.unwrap_or(NO_GENERATION))
             .with_member_id(self.id.clone());
-        check_error_code(self.send_and_receive(&request, 3, REQUEST_TIMEOUT).await?.error_code)?;
+        let response = self.send_and_receive(&request, HEARTBEAT_VERSION, REQUEST_TIMEOUT).await?;
+        check_error_code(response.error_code)?;
         self.record_success();
         Ok(())
     }
@@ -251,10 +275,12 @@ impl Member {
         let partitions = OffsetCommitRequestTopic::default().with_partitions(vec![partition]);
         let request = OffsetCommitRequest::default()
             .with_group_id(self.group.clone())
-            .with_generation_id_or_member_epoch(self.generation.unwrap_or(-1))
+            .with_generation_id_or_member_epoch(self.generation.unwrap_or(NO_GENERATION))
             .with_member_id(self.id.clone())
             .with_topics(vec![partitions.with_name(topic_name())]);
-        let committed = self.send_and_receive(&request, 7, REQUEST_TIMEOUT).await?;
+
+        let committed =
+            self.send_and_receive(&request, OFFSET_COMMIT_VERSION, REQUEST_TIMEOUT).await?;
         for partition in committed.topics.iter().flat_map(|topic| &topic.partitions) {
             check_error_code(partition.error_code)?;
         }
@@ -265,14 +291,15 @@ impl Member {
 
     fn record_success(&self) {
         if let Some(connection) = &self.connection {
-            self.stats.borrow_mut().record_success(self.indexes.0, &connection.address);
+            self.stats.borrow_mut().record_success(self.index.group, &connection.address);
         }
     }
 
     async fn leave(&mut self) -> Result<(), RequestError> {
         let member = MemberIdentity::default().with_member_id(self.id.clone());
         let request = LeaveGroupRequest::default().with_group_id(self.group.clone());
-        self.send_and_receive(&request.with_members(vec![member]), 3, REQUEST_TIMEOUT).await?;
+        let request = request.with_members(vec![member]);
+        self.send_and_receive(&request, LEAVE_GROUP_VERSION, REQUEST_TIMEOUT).await?;
         Ok(())
     }
 
@@ -287,6 +314,13 @@ impl Member {
     }
 }
 
+/// Returns an exponential backoff with jitter.
+fn retry_backoff(earlier_errors: u32) -> Duration {
+    let doublings = earlier_errors.min(MAX_BACKOFF_DOUBLINGS);
+    let backoff = (RETRY_BACKOFF * 2_u32.pow(doublings)).min(MAX_RETRY_BACKOFF);
+    backoff.mul_f64(1.0 - BACKOFF_JITTER + 2.0 * BACKOFF_JITTER * fastrand::f64())
+}
+
 fn topic_name() -> TopicName {
     TopicName(StrBytes::from_static_str(TOPIC))
 }
@@ -294,7 +328,7 @@ fn topic_name() -> TopicName {
 /// Encodes a consumer protocol message, prefixed with its version.
 fn encode_with_version(message: &impl Encodable) -> anyhow::Result<Bytes> {
     let mut bytes = BytesMut::new();
-    bytes.put_i16(0);
-    message.encode(&mut bytes, 0)?;
+    bytes.put_i16(CONSUMER_PROTOCOL_VERSION);
+    message.encode(&mut bytes, CONSUMER_PROTOCOL_VERSION)?;
     Ok(bytes.freeze())
 }

@@ -12,6 +12,16 @@ use crate::metrics::{latency_percentiles, to_f64};
 /// A group that waits longer than this counts as paused.
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(5);
 
+/// The generation of a member that has not joined yet. Kafka's generations start at 1.
+const NOT_JOINED: i32 = 0;
+
+/// Identifies a member by its group's index, and its own index within that group.
+#[derive(Clone, Copy)]
+pub(super) struct MemberIndex {
+    pub(super) group: usize,
+    pub(super) member: usize,
+}
+
 pub(super) struct GroupStats {
     groups: Vec<GroupState>,
     commit_latencies: Vec<Duration>,
@@ -21,7 +31,7 @@ pub(super) struct GroupStats {
 }
 
 struct GroupState {
-    /// The generation of each member, or 0 if it has not joined yet.
+    /// The generation of each member, or [`NOT_JOINED`].
     generations: Vec<i32>,
     rebalances: u64,
     last_success: Instant,
@@ -32,7 +42,7 @@ struct GroupState {
 impl GroupState {
     fn new(size: usize) -> Self {
         Self {
-            generations: vec![0; size],
+            generations: vec![NOT_JOINED; size],
             rebalances: 0,
             last_success: Instant::now(),
             longest_pause: Duration::ZERO,
@@ -42,7 +52,7 @@ impl GroupState {
 
     fn all_members_joined(&self) -> bool {
         let first = self.generations[0];
-        first != 0 && self.generations.iter().all(|generation| *generation == first)
+        first != NOT_JOINED && self.generations.iter().all(|generation| *generation == first)
     }
 
     fn update_longest_pause(&mut self) {
@@ -77,11 +87,11 @@ impl GroupStats {
     }
 
     /// Records that a member joined a generation.
-    pub(super) fn record_join(&mut self, (group, member): (usize, usize), generation: i32) {
-        let group = &mut self.groups[group];
+    pub(super) fn record_join(&mut self, index: MemberIndex, generation: i32) {
+        let group = &mut self.groups[index.group];
         let is_new = !group.generations.contains(&generation);
         group.rebalances += u64::from(is_new);
-        group.generations[member] = generation;
+        group.generations[index.member] = generation;
     }
 
     /// Records a successful heartbeat or offset commit, and the broker that handled it.
@@ -122,15 +132,14 @@ impl GroupStats {
         self.groups.iter_mut().for_each(GroupState::update_longest_pause);
         let pauses = self.groups.iter().map(|group| group.longest_pause);
         let longest = pauses.clone().max().unwrap_or_default();
+        let paused_groups = pauses.filter(|pause| *pause > PAUSE_THRESHOLD).count();
         let rebalances = self.groups.iter().map(|group| group.rebalances).sum();
+
         let mut metrics = vec![
             ("sessions_lost", to_f64(self.sessions_lost)),
             ("rebalances", to_f64(rebalances)),
             ("longest_pause_s", longest.as_secs_f64()),
-            (
-                "paused_groups",
-                to_f64(pauses.filter(|pause| *pause > PAUSE_THRESHOLD).count() as u64),
-            ),
+            ("paused_groups", to_f64(paused_groups as u64)),
         ];
         metrics.extend(latency_percentiles(std::mem::take(&mut self.commit_latencies)));
         let mut metrics = to_json_object(metrics);
@@ -155,14 +164,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn group_is_joined_when_all_members_share_generation() {
+    fn group_is_joined_when_all_members_have_same_generation() {
         let mut stats = GroupStats::new(&[2, 1]);
-        stats.record_join((0, 0), 1);
-        stats.record_join((1, 0), 1);
+        stats.record_join(MemberIndex { group: 0, member: 0 }, 1);
+        stats.record_join(MemberIndex { group: 1, member: 0 }, 1);
         assert!(!stats.all_groups_joined());
-        stats.record_join((0, 1), 2);
+        stats.record_join(MemberIndex { group: 0, member: 1 }, 2);
         assert!(!stats.all_groups_joined());
-        stats.record_join((0, 0), 2);
+        stats.record_join(MemberIndex { group: 0, member: 0 }, 2);
         assert!(stats.all_groups_joined());
         stats.start_measurement();
         assert!(stats.all_groups_joined());
@@ -172,14 +181,14 @@ mod tests {
     fn new_generation_counts_as_one_rebalance() {
         let mut stats = GroupStats::new(&[2, 2]);
         let join_all = |stats: &mut GroupStats, generation| {
-            for member in [(0, 0), (0, 1), (1, 0), (1, 1)] {
-                stats.record_join(member, generation);
+            for (group, member) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
+                stats.record_join(MemberIndex { group, member }, generation);
             }
         };
         join_all(&mut stats, 1);
         stats.start_measurement();
         join_all(&mut stats, 2);
-        stats.record_join((0, 0), 3);
+        stats.record_join(MemberIndex { group: 0, member: 0 }, 3);
         assert_eq!(stats.finish_measurement()["rebalances"], 3.0);
     }
 
