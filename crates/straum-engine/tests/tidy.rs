@@ -261,3 +261,65 @@ fn every_dependency_has_a_reason() {
         }
     }
 }
+
+/// The modules of the checker's Kafka driver, from the top down, with one layer on each line. A
+/// file belongs to the longest entry that its path starts with.
+const KAFKA_DRIVER_LAYERS: &str = "
+    run run::threads run::setup run::nemesis run::settings
+    workloads workloads::zombie workloads::member workloads::groups workloads::rebalance \
+        workloads::transaction_writer workloads::transaction workloads::recreated_topic \
+        workloads::admin workloads::share workloads::quota workloads::producer \
+        workloads::consumer workloads::topic_creation
+    client
+    state state::leaders state::topics
+    machine machine::broker machine::disk machine::proxy
+    fault
+    wire wire::probe wire::connection wire::requests wire::batch wire::compacted wire::errors \
+        wire::codec";
+
+/// Returns the paths below `crate::kafka` that a line of the driver's `module` refers to. An empty
+/// path is `kafka.rs` itself.
+fn kafka_driver_paths<'a>(module: &[&'a str], line: &'a str) -> Vec<Vec<&'a str>> {
+    let code = line.split("//").next().unwrap();
+    let words =
+        code.split(|character: char| !character.is_alphanumeric() && !"_:".contains(character));
+    let resolve = |word: &'a str| {
+        let segments: Vec<_> = word.split("::").collect();
+        match segments[..] {
+            ["crate", "kafka", ..] => Some(segments[2..].to_vec()),
+            ["super", _, ..] => {
+                let levels = segments.iter().take_while(|segment| **segment == "super").count();
+                Some([&module[..module.len().checked_sub(levels)?], &segments[levels..]].concat())
+            }
+            _ => None,
+        }
+    };
+    words.filter_map(resolve).collect()
+}
+
+#[test]
+fn kafka_driver_imports_point_downwards() {
+    let position = |path: &[&str]| {
+        let name = path.join("::");
+        KAFKA_DRIVER_LAYERS.split_whitespace().position(|entry| entry == name)
+    };
+    let rank = |path: &[&str]| (1..=path.len()).rev().find_map(|length| position(&path[..length]));
+    let driver = crates_dir().join("straum-check/src/kafka");
+    let mut violations = Vec::new();
+    for (file, text) in rust_files(&driver) {
+        let path = file.strip_prefix(&driver).unwrap().with_extension("");
+        let module: Vec<_> = path.iter().map(|segment| segment.to_str().unwrap()).collect();
+        let entry = &module[..module.len().min(2)];
+        assert!(position(entry).is_some(), "add `{}` to the list of layers", entry.join("::"));
+        for (index, line) in without_unit_tests(&text).lines().enumerate() {
+            if kafka_driver_paths(&module, line).iter().any(|path| rank(path) < rank(&module)) {
+                violations.push(format!("{}:{}: {line}", file.display(), index + 1));
+            }
+        }
+    }
+    assert!(
+        violations.is_empty(),
+        "{}\nA module may import only from those listed after it, and never from `kafka.rs`.",
+        violations.join("\n")
+    );
+}

@@ -5,22 +5,23 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::batch::{self, AbortedTransaction};
-use super::codec::DecodeError;
-use super::connection::{Connection, RequestError};
-use super::errors::{ErrorClass, classify_error, error_name};
-use super::recreated_topic::RecreatedTopicState;
-use super::requests::{
-    self, CoordinatorKey, ErrorCode, PartitionResults, Request, TopicPartition, error_codes,
-};
-use super::run::{OperationContext, SharedRunState, back_off};
 use crate::history::{
     Action, KeyId, Message, OUT_OF_RANGE, Offset, Operation, OperationError, Outcome,
+};
+use crate::kafka::state::{OperationContext, RecreatedTopicState, SharedRunState, back_off};
+use crate::kafka::wire::batch::{self, AbortedTransaction};
+use crate::kafka::wire::codec::DecodeError;
+use crate::kafka::wire::connection::{Connection, RequestError};
+use crate::kafka::wire::errors::{
+    ErrorClass, ErrorCode, NOT_COORDINATOR, OFFSET_OUT_OF_RANGE, classify_error, error_name,
+};
+use crate::kafka::wire::requests::{
+    self, CoordinatorKey, PartitionResults, Request, TopicPartition, error_codes, topics,
 };
 use crate::run::REQUEST_TIMEOUT;
 
 /// How long a client waits for a response before it reconnects.
-pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_nanos(REQUEST_TIMEOUT);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_nanos(REQUEST_TIMEOUT);
 
 /// The response timeout within a transaction. It is shorter than the transaction timeout, so that a
 /// delayed request can arrive while the next transaction is open.
@@ -29,11 +30,8 @@ const TRANSACTIONAL_RESPONSE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long the broker may hold a fetch while waiting for records.
 const FETCH_MAX_WAIT_MS: i32 = 200;
 
-const OFFSET_OUT_OF_RANGE: ErrorCode = 1;
-const NOT_COORDINATOR: ErrorCode = 16;
-
-pub(super) struct Client<'r> {
-    pub(super) run: &'r SharedRunState,
+pub(crate) struct Client<'r> {
+    pub(crate) run: &'r SharedRunState,
     /// The group or transactional ID whose coordinator the client connects to. `None` means any
     /// broker.
     coordinator_key: Option<CoordinatorKey>,
@@ -42,7 +40,7 @@ pub(super) struct Client<'r> {
     /// For a client of the recreated topic, the state that topic must be in. Such a client does not
     /// retry.
     expected_topic_state: Option<RecreatedTopicState>,
-    /// The partition whose leader receives requests, if leader routing is enabled.
+    /// The partition whose leader receives requests. `None` unless leader routing is enabled.
     partition: Option<TopicPartition>,
     /// The number of polls so far.
     polls: usize,
@@ -52,19 +50,19 @@ pub(super) struct Client<'r> {
 }
 
 #[derive(Default)]
-pub(super) struct PollResult {
+pub(crate) struct PollResult {
     /// The records of each log that returned any.
-    pub(super) records: Vec<(KeyId, Vec<(Offset, Message)>)>,
+    pub(crate) records: Vec<(KeyId, Vec<(Offset, Message)>)>,
     /// The next fetch offset of each log that advanced. A compacted log can advance without
     /// returning records.
-    pub(super) next_offsets: Vec<(KeyId, Offset)>,
+    pub(crate) next_offsets: Vec<(KeyId, Offset)>,
 }
 
 /// A fetch position that the broker rejected, with the error code.
 type RejectedFetch = ((KeyId, Offset), ErrorCode);
 
 impl<'r> Client<'r> {
-    pub(super) fn new(run: &'r SharedRunState) -> Self {
+    pub(crate) fn new(run: &'r SharedRunState) -> Self {
         Self {
             run,
             coordinator_key: None,
@@ -78,22 +76,22 @@ impl<'r> Client<'r> {
     }
 
     /// Creates a client pinned to the broker at this address.
-    pub(super) fn for_broker(run: &'r SharedRunState, broker: SocketAddr) -> Self {
+    pub(crate) fn for_broker(run: &'r SharedRunState, broker: SocketAddr) -> Self {
         Self { broker: Some(broker), ..Self::new(run) }
     }
 
     /// Creates a client of the recreated topic. Its results are valid only while the topic is in
     /// `state`.
-    pub(super) fn for_recreated_topic(run: &'r SharedRunState, state: RecreatedTopicState) -> Self {
+    pub(crate) fn for_recreated_topic(run: &'r SharedRunState, state: RecreatedTopicState) -> Self {
         Self { expected_topic_state: Some(state), ..Self::new(run) }
     }
 
     /// Creates a client that follows the coordinator of `group`.
-    pub(super) fn for_group_coordinator(run: &'r SharedRunState, group: &str) -> Self {
+    pub(crate) fn for_group_coordinator(run: &'r SharedRunState, group: &str) -> Self {
         Self::for_coordinator(run, CoordinatorKey::Group(group.to_owned()))
     }
 
-    pub(super) fn for_coordinator(
+    pub(crate) fn for_coordinator(
         run: &'r SharedRunState,
         coordinator_key: CoordinatorKey,
     ) -> Self {
@@ -114,13 +112,13 @@ impl<'r> Client<'r> {
     }
 
     /// Replaces the connection. If that fails, the next request tries again.
-    pub(super) fn reconnect(&mut self) {
+    pub(crate) fn reconnect(&mut self) {
         self.connection = self.connect().ok();
     }
 
     /// Drops the coordinator connection on `NOT_COORDINATOR`, and the cached leaders on any error,
     /// so that the next request rediscovers its broker.
-    pub(super) fn invalidate_routing(&mut self, cause: &OperationError) {
+    pub(crate) fn invalidate_routing(&mut self, cause: &OperationError) {
         if cause.code == i64::from(NOT_COORDINATOR) {
             self.connection = None;
         }
@@ -130,16 +128,14 @@ impl<'r> Client<'r> {
     }
 
     /// Routes subsequent requests to the leader of `partition`, if leader routing is enabled.
-    pub(super) fn route_to_leader(&mut self, partition: &TopicPartition) {
+    pub(crate) fn route_to_leader(&mut self, partition: &TopicPartition) {
         self.partition = self.run.leaders.is_some().then(|| partition.clone());
     }
 
     /// Connects to the partition's leader, unless already connected to it.
     fn connect_to_leader(&mut self) -> Result<(), RequestError> {
-        let (Some(leaders), Some(partition)) = (&self.run.leaders, &self.partition) else {
-            return Ok(());
-        };
-        let leader = leaders.leader_of(self.run, partition);
+        let Some(partition) = &self.partition else { return Ok(()) };
+        let leader = leader_of(self.run, partition);
         let leader = leader.ok_or_else(|| io::Error::other("partition has no leader"))?;
         if self.connected_to != Some(leader) || self.connection.is_none() {
             self.connection = Some(Connection::open(leader)?);
@@ -149,7 +145,7 @@ impl<'r> Client<'r> {
     }
 
     /// Returns whether the broker supports every `(API key, version)` pair in `required`.
-    pub(super) fn supports_apis(&mut self, required: &[(i16, i16)]) -> bool {
+    pub(crate) fn supports_apis(&mut self, required: &[(i16, i16)]) -> bool {
         let supported =
             self.call_with_retry(&requests::api_versions(), |_| Vec::new()).unwrap_or_default();
         required.iter().all(|(required_api, version)| {
@@ -161,7 +157,7 @@ impl<'r> Client<'r> {
     }
 
     /// Sends a request once.
-    pub(super) fn call<A>(
+    pub(crate) fn call<A>(
         &mut self,
         request: &Request<A>,
         timeout: Duration,
@@ -171,7 +167,7 @@ impl<'r> Client<'r> {
     }
 
     /// Sends a request if the client is still connected, and ignores the response.
-    pub(super) fn deliver<A>(&mut self, request: &Request<A>) {
+    pub(crate) fn deliver<A>(&mut self, request: &Request<A>) {
         if self.connection.is_some() {
             self.call(request, TRANSACTIONAL_RESPONSE_TIMEOUT).ok();
         }
@@ -197,7 +193,7 @@ impl<'r> Client<'r> {
     /// # Errors
     /// Returns the last error once the run's deadline passes, or the first error for a client of
     /// the recreated topic.
-    pub(super) fn call_with_retry<A>(
+    pub(crate) fn call_with_retry<A>(
         &mut self,
         request: &Request<A>,
         codes: impl Fn(&A) -> Vec<ErrorCode>,
@@ -226,7 +222,7 @@ impl<'r> Client<'r> {
     /// # Errors
     /// Returns `Fail` if the request definitely had no effect. Returns `Info` if it may have taken
     /// effect: an earlier attempt was indeterminate, or the run's deadline passed.
-    pub(super) fn call_until_definite<A>(
+    pub(crate) fn call_until_definite<A>(
         &mut self,
         request: &Request<A>,
         code: impl Fn(&A) -> ErrorCode,
@@ -264,7 +260,7 @@ impl<'r> Client<'r> {
 
     /// Records an operation's outcome. If the recreated topic changed state in the meantime, the
     /// result is inconclusive: records `info` instead and returns `false`.
-    pub(super) fn record_outcome(
+    pub(crate) fn record_outcome(
         &self,
         index: usize,
         outcome: Outcome,
@@ -290,7 +286,7 @@ impl<'r> Client<'r> {
 
     /// Fetches from the given positions and records the operation. With leader routing, each call
     /// fetches one partition, round-robin.
-    pub(super) fn poll(
+    pub(crate) fn poll(
         &mut self,
         caller: OperationContext,
         from: &[(KeyId, Offset)],
@@ -376,7 +372,7 @@ impl<'r> Client<'r> {
 
     /// Requests the logs' end offsets and records the operation. With leader routing, records one
     /// operation per log.
-    pub(super) fn list_end_offsets(
+    pub(crate) fn list_end_offsets(
         &mut self,
         caller: OperationContext,
         keys: &[KeyId],
@@ -425,13 +421,30 @@ impl<'r> Client<'r> {
     }
 }
 
+/// Returns the address of a partition's leader, and fetches metadata if it is not cached. Returns
+/// `None` if the leader is unknown or leader routing is disabled.
+pub(crate) fn leader_of(run: &SharedRunState, partition: &TopicPartition) -> Option<SocketAddr> {
+    let cache = run.leaders.as_ref()?;
+    if let Some(leader) = cache.get(partition) {
+        return Some(leader);
+    }
+    let (topic, _) = partition;
+    let metadata = Client::new(run).call(&topics::metadata(topic), RESPONSE_TIMEOUT).ok()?;
+    let leaders = metadata.leaders.into_iter().filter_map(|(partition, (host, port))| {
+        let address = run.resolve_advertised(&host, u16::try_from(port).ok()?);
+        Some(((topic.clone(), partition), address))
+    });
+    cache.insert_all(leaders.collect());
+    cache.get(partition)
+}
+
 /// Converts a Kafka error code to the error recorded in the history.
-pub(super) fn to_operation_error(code: ErrorCode) -> OperationError {
+pub(crate) fn to_operation_error(code: ErrorCode) -> OperationError {
     OperationError { code: code.into(), text: error_name(code) }
 }
 
 /// Maps a Kafka error code to an `ok`, `fail` or `info` outcome.
-pub(super) fn outcome_for_code(code: ErrorCode) -> Outcome {
+pub(crate) fn outcome_for_code(code: ErrorCode) -> Outcome {
     match classify_error(code) {
         ErrorClass::Success => Outcome::Ok,
         ErrorClass::Retriable | ErrorClass::Rejected => Outcome::Fail(to_operation_error(code)),

@@ -1,5 +1,9 @@
 //! A broker with its disk and network, and fault injection for all three.
 
+mod broker;
+mod disk;
+mod proxy;
+
 use std::io;
 use std::net::SocketAddr;
 use std::path::{self, Path, PathBuf};
@@ -8,10 +12,11 @@ use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 
-use super::broker::{BrokerProcess, is_responsive};
-use super::disk::LoopDisk;
-use super::fault::{BrokerFaultKind, BrokerFaultStep};
-use super::proxy::FaultProxy;
+use self::broker::BrokerProcess;
+use self::disk::LoopDisk;
+use self::proxy::FaultProxy;
+use crate::kafka::fault::{BrokerFaultKind, BrokerFaultStep};
+use crate::kafka::wire::probe::is_responsive;
 
 /// How long a broker has to become ready.
 const STARTUP_TIMEOUT: Duration = Duration::from_mins(1);
