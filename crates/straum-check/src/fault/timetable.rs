@@ -6,6 +6,13 @@ use fastrand::Rng;
 
 use crate::time::Nanos;
 
+/// Returns one of many independent generators that a seed determines.
+pub(crate) fn derive_rng(seed: u64, number: u64) -> Rng {
+    /// 2^64 divided by the golden ratio, which spreads consecutive numbers over all bits.
+    const MULTIPLIER: u64 = 0x9E37_79B9_7F4A_7C15;
+    Rng::with_seed(seed ^ number.wrapping_mul(MULTIPLIER))
+}
+
 /// The times at which each kind of fault starts and heals. Kinds are independent of each other, and
 /// the seed determines all times.
 #[derive(Debug)]
@@ -24,7 +31,7 @@ impl<K> FaultTimetable<K> {
     /// Creates a timetable. Each kind's map key is mixed into the seed to give it its own RNG.
     pub(crate) fn new(kinds: BTreeMap<u64, K>, interval: Nanos, seed: u64) -> Self {
         let entry = |(number, kind): (u64, K)| {
-            let rng = Rng::with_seed(seed ^ (number + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15));
+            let rng = derive_rng(seed, number + 1);
             let mut entry = TimetableEntry { kind, is_active: false, due_ns: 0, rng };
             entry.schedule_next(interval);
             entry

@@ -9,14 +9,14 @@ use crate::history::{
     Action, KeyId, Message, OUT_OF_RANGE, Offset, Operation, OperationError, Outcome,
 };
 use crate::kafka::state::{OperationContext, RecreatedTopicState, SharedRunState, back_off};
-use crate::kafka::wire::batch::{self, AbortedTransaction};
-use crate::kafka::wire::codec::DecodeError;
+use crate::kafka::wire::batch::{self, ProducerIdAndEpoch};
 use crate::kafka::wire::connection::{Connection, RequestError};
 use crate::kafka::wire::errors::{
     ErrorClass, ErrorCode, NOT_COORDINATOR, OFFSET_OUT_OF_RANGE, classify_error, error_name,
 };
 use crate::kafka::wire::requests::{
-    self, CoordinatorKey, PartitionResults, Request, TopicPartition, error_codes, topics,
+    self, Api, CoordinatorKey, FetchedPartition, FindCoordinatorResponse, PartitionResult,
+    PartitionResults, Request, TopicPartition, error_codes, topics,
 };
 use crate::run::REQUEST_TIMEOUT;
 
@@ -58,8 +58,12 @@ pub(crate) struct PollResult {
     pub(crate) next_offsets: Vec<(KeyId, Offset)>,
 }
 
-/// A fetch position that the broker rejected, with the error code.
-type RejectedFetch = ((KeyId, Offset), ErrorCode);
+/// A fetch position that the broker rejected.
+struct RejectedFetch {
+    key: KeyId,
+    position: Offset,
+    code: ErrorCode,
+}
 
 impl<'r> Client<'r> {
     pub(crate) fn new(run: &'r SharedRunState) -> Self {
@@ -102,7 +106,7 @@ impl<'r> Client<'r> {
         let mut connection =
             Connection::open(self.broker.unwrap_or_else(|| self.run.next_broker_address()))?;
         let Some(key) = &self.coordinator_key else { return Ok(connection) };
-        let (code, host, port) =
+        let FindCoordinatorResponse { code, host, port } =
             connection.call(&requests::find_coordinator(key), RESPONSE_TIMEOUT)?;
         if code != 0 {
             return Err(RequestError::Connection(io::Error::other(error_name(code))));
@@ -144,16 +148,17 @@ impl<'r> Client<'r> {
         Ok(())
     }
 
-    /// Returns whether the broker supports every `(API key, version)` pair in `required`.
-    pub(crate) fn supports_apis(&mut self, required: &[(i16, i16)]) -> bool {
+    /// Returns whether the broker supports every API version in `required`.
+    pub(crate) fn supports_apis(&mut self, required: &[Api]) -> bool {
         let supported =
             self.call_with_retry(&requests::api_versions(), |_| Vec::new()).unwrap_or_default();
-        required.iter().all(|(required_api, version)| {
-            let mut supported = supported.iter();
-            supported.any(|(api, min_version, max_version)| {
-                api == required_api && (min_version..=max_version).contains(&version)
-            })
-        })
+        required.iter().all(|api| supported.iter().any(|versions| versions.includes(*api)))
+    }
+
+    /// Requests a producer ID once, for a producer without transactions.
+    pub(crate) fn init_producer_id(&mut self) -> Option<ProducerIdAndEpoch> {
+        let response = self.call(&requests::init_producer_id(), RESPONSE_TIMEOUT).ok()?;
+        (response.code == 0).then_some(response.producer)
     }
 
     /// Sends a request once.
@@ -274,12 +279,8 @@ impl<'r> Client<'r> {
             state.record_outcome(index, outcome, now, update);
         } else {
             let text = "topic was deleted concurrently".into();
-            state.record_outcome(
-                index,
-                Outcome::Info(OperationError { code: 0, text }),
-                now,
-                |_| (),
-            );
+            let inconclusive = Outcome::Info(OperationError { code: 0, text });
+            state.record_outcome(index, inconclusive, now, |_| ());
         }
         is_conclusive
     }
@@ -294,12 +295,13 @@ impl<'r> Client<'r> {
         let run = self.run;
         self.polls += 1;
         let from = match from.get(self.polls % from.len().max(1)) {
-            Some(position) if run.leaders.is_some() => {
-                self.route_to_leader(&run.topics.partition(position.0));
+            Some(position @ (key, _)) if run.leaders.is_some() => {
+                self.route_to_leader(&run.topics.partition(*key));
                 std::slice::from_ref(position)
             }
             _ => from,
         };
+
         let index = run
             .record_invocation(caller, Action::Poll { from: from.to_vec(), messages: Vec::new() });
         let requested: Vec<_> =
@@ -312,36 +314,44 @@ impl<'r> Client<'r> {
                 return PollResult::default();
             }
         };
+
         let (polled, rejected) = self.decode_fetch_response(from, &requested, response);
-        let (outcome, from, polled) = match rejected.first() {
-            None => (Outcome::Ok, from.to_vec(), polled),
-            Some((_, code)) => {
-                let mut error = to_operation_error(*code);
-                if *code == OFFSET_OUT_OF_RANGE {
-                    error.code = OUT_OF_RANGE;
-                }
-                back_off();
-                // The next poll fetches the other partitions' records again.
-                let from = rejected.into_iter().map(|(from, _)| from).collect();
-                (Outcome::Fail(error), from, PollResult::default())
-            }
-        };
-        let is_conclusive = self.record_outcome(index, outcome, |operation| {
-            operation.action = Action::Poll { from, messages: polled.records.clone() };
+        if !rejected.is_empty() {
+            // The next poll fetches the other partitions' records again.
+            back_off();
+            self.record_rejected_poll(index, &rejected);
+            return PollResult::default();
+        }
+        let is_conclusive = self.record_outcome(index, Outcome::Ok, |operation| {
+            operation.action =
+                Action::Poll { from: from.to_vec(), messages: polled.records.clone() };
         });
         if is_conclusive { polled } else { PollResult::default() }
     }
 
-    /// Decodes the response to a fetch from the given positions.
+    /// Records a poll as a failed poll of only the rejected positions, with the first error code.
+    fn record_rejected_poll(&self, index: usize, rejected: &[RejectedFetch]) {
+        let code = rejected[0].code;
+        let mut error = to_operation_error(code);
+        if code == OFFSET_OUT_OF_RANGE {
+            error.code = OUT_OF_RANGE;
+        }
+        let from = rejected.iter().map(|fetch| (fetch.key, fetch.position)).collect();
+        self.record_outcome(index, Outcome::Fail(error), |operation| {
+            operation.action = Action::Poll { from, messages: Vec::new() };
+        });
+    }
+
+    /// Splits the response to a fetch into the records and the rejected positions.
     fn decode_fetch_response(
         &self,
         from: &[(KeyId, Offset)],
         requested: &[(TopicPartition, Offset)],
-        response: PartitionResults<(Vec<u8>, Vec<AbortedTransaction>)>,
+        response: PartitionResults<FetchedPartition>,
     ) -> (PollResult, Vec<RejectedFetch>) {
         let mut polled = PollResult::default();
         let mut rejected = Vec::new();
-        for (partition, (code, (batches, aborted))) in response {
+        for (partition, PartitionResult { code, value }) in response {
             let index = requested.iter().position(|(candidate, _)| *candidate == partition);
             let Some(&(key, position)) = index.and_then(|index| from.get(index)) else {
                 let text = format!("fetch response contains unrequested partition {partition:?}");
@@ -349,11 +359,11 @@ impl<'r> Client<'r> {
                 continue;
             };
             if code != 0 {
-                rejected.push(((key, position), code));
+                rejected.push(RejectedFetch { key, position, code });
                 continue;
             }
             let is_compacted = self.run.topics.is_compacted(key);
-            match batch::decode(&batches, position, is_compacted, &aborted) {
+            match batch::decode(&value.batches, position, is_compacted, &value.aborted) {
                 Ok(fetched) => {
                     if fetched.next_offset > position {
                         polled.next_offsets.push((key, fetched.next_offset));
@@ -362,9 +372,7 @@ impl<'r> Client<'r> {
                         polled.records.push((key, fetched.records));
                     }
                 }
-                Err(DecodeError(text)) => {
-                    self.run.record_malformed_response(&RequestError::Malformed(text));
-                }
+                Err(error) => self.run.record_malformed_response(&error.into()),
             }
         }
         (polled, rejected)
@@ -407,11 +415,12 @@ impl<'r> Client<'r> {
                 return Vec::new();
             }
         };
-        let succeeded = response.iter().filter(|(_, (code, _))| *code == 0);
+
+        let succeeded = response.iter().filter(|(_, result)| result.code == 0);
         let ends: Vec<_> = succeeded
-            .filter_map(|(partition, (_, end))| {
+            .filter_map(|(partition, result)| {
                 let index = partitions.iter().position(|candidate| candidate == partition)?;
-                Some((keys[index], *end))
+                Some((keys[index], result.value))
             })
             .collect();
         self.record_outcome(index, Outcome::Ok, |operation| {
@@ -428,11 +437,12 @@ pub(crate) fn leader_of(run: &SharedRunState, partition: &TopicPartition) -> Opt
     if let Some(leader) = cache.get(partition) {
         return Some(leader);
     }
-    let (topic, _) = partition;
+
+    let topic = &partition.topic;
     let metadata = Client::new(run).call(&topics::metadata(topic), RESPONSE_TIMEOUT).ok()?;
-    let leaders = metadata.leaders.into_iter().filter_map(|(partition, (host, port))| {
-        let address = run.resolve_advertised(&host, u16::try_from(port).ok()?);
-        Some(((topic.clone(), partition), address))
+    let leaders = metadata.leaders.into_iter().filter_map(|(index, leader)| {
+        let address = run.resolve_advertised(&leader.host, u16::try_from(leader.port).ok()?);
+        Some((TopicPartition { topic: topic.clone(), index }, address))
     });
     cache.insert_all(leaders.collect());
     cache.get(partition)
@@ -441,6 +451,11 @@ pub(crate) fn leader_of(run: &SharedRunState, partition: &TopicPartition) -> Opt
 /// Converts a Kafka error code to the error recorded in the history.
 pub(crate) fn to_operation_error(code: ErrorCode) -> OperationError {
     OperationError { code: code.into(), text: error_name(code) }
+}
+
+/// Returns the Kafka error code of an error from the history, or 0 if it has none.
+pub(crate) fn to_error_code(error: &OperationError) -> ErrorCode {
+    ErrorCode::try_from(error.code).unwrap_or(0)
 }
 
 /// Maps a Kafka error code to an `ok`, `fail` or `info` outcome.

@@ -6,6 +6,9 @@ use std::str::FromStr;
 use crate::fault::timetable::FaultTimetable;
 use crate::time::Nanos;
 
+/// How many times shorter than other faults a fault is that takes the broker down.
+const DOWNTIME_DIVISOR: u64 = 4;
+
 /// A kind of fault that can be injected into a broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BrokerFaultKind {
@@ -148,7 +151,7 @@ impl BrokerFaultSchedule {
     pub fn take_due(&mut self, now: Nanos) -> Option<BrokerFaultStep> {
         let entry = self.timetable.toggle_next_due(now)?;
         let is_down = entry.is_active && entry.kind.takes_broker_down();
-        entry.schedule_next(if is_down { self.interval / 4 } else { self.interval });
+        entry.schedule_next(if is_down { self.interval / DOWNTIME_DIVISOR } else { self.interval });
         Some(if entry.is_active {
             BrokerFaultStep::Inject(entry.kind)
         } else {

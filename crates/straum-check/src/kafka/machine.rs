@@ -15,6 +15,7 @@ use fastrand::Rng;
 use self::broker::BrokerProcess;
 use self::disk::LoopDisk;
 use self::proxy::FaultProxy;
+
 use crate::kafka::fault::{BrokerFaultKind, BrokerFaultStep};
 use crate::kafka::wire::probe::is_responsive;
 
@@ -26,6 +27,9 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_PROBE_TIME: Duration = Duration::from_secs(2);
 /// The minimum time between restarts of a broker that exits because its disk is full.
 const RESTART_BACKOFF: Duration = Duration::from_secs(1);
+
+/// Of the faults that would take down a broker that is still starting, one in this many does.
+const FAULTS_PER_STARTUP_FAULT: u32 = 4;
 
 /// A broker process with an optional disk and proxy for fault injection. Dropping it tears all of
 /// them down.
@@ -66,6 +70,7 @@ impl BrokerMachine {
                  add {dir} to the broker's arguments",
             ));
         }
+
         let dir = &path::absolute(dir)?;
         let disk = needs_disk.then(|| LoopDisk::new(dir)).transpose()?;
         let data = disk.as_ref().map_or_else(|| dir.join("data"), LoopDisk::data_dir);
@@ -75,6 +80,7 @@ impl BrokerMachine {
             .contains(&BrokerFaultKind::Network)
             .then(|| FaultProxy::new(broker.address(), rng.u64(..)))
             .transpose()?;
+
         let mut machine = Self {
             proxy,
             broker,
@@ -92,13 +98,16 @@ impl BrokerMachine {
     /// Returns the broker's listen address and the address that clients connect to, which is the
     /// proxy's if there is one.
     pub fn addresses(&self) -> (SocketAddr, SocketAddr) {
-        let listen_address = self.broker.address();
-        (listen_address, self.proxy.as_ref().map_or(listen_address, FaultProxy::address))
+        (self.broker.address(), self.client_address())
+    }
+
+    pub(super) fn client_address(&self) -> SocketAddr {
+        self.proxy.as_ref().map_or(self.broker.address(), FaultProxy::address)
     }
 
     /// Injects or heals a fault. Returns `false` if the fault is skipped: a broker that is down
-    /// cannot be killed or paused, and one that is still starting is usually spared so that it can
-    /// make progress.
+    /// cannot be killed or paused, and a broker that is still starting is usually spared so that it
+    /// can make progress.
     ///
     /// # Errors
     /// Fails if a system call or command fails.
@@ -133,7 +142,7 @@ impl BrokerMachine {
         if !self.is_up()? {
             return Ok(false);
         }
-        Ok(self.was_ready || self.is_ready() || self.rng.u32(..4) == 0)
+        Ok(self.was_ready || self.is_ready() || self.rng.u32(..FAULTS_PER_STARTUP_FAULT) == 0)
     }
 
     fn inject(&mut self, kind: BrokerFaultKind) -> io::Result<()> {
@@ -213,7 +222,8 @@ impl BrokerMachine {
             last = Instant::now();
             if waited > STARTUP_TIMEOUT {
                 return Err(io::Error::other(format!(
-                    "broker at {} did not respond within a minute; check that its arguments set the port to {{port}}",
+                    "broker at {} did not respond within a minute; check that its arguments set \
+                     the port to {{port}}",
                     self.broker.address()
                 )));
             }

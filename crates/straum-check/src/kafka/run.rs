@@ -7,14 +7,14 @@ mod threads;
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
+use std::thread::{self, ScopedJoinHandle};
 use std::time::Duration;
 
 use self::nemesis::Nemesis;
 use self::settings::{BrokersUnderTest, KafkaRunSettings};
+
 use crate::history::NodeCrash;
 use crate::kafka::fault::{BrokerFaultKind, BrokerFaultSchedule};
-use crate::kafka::machine::BrokerMachine;
 use crate::kafka::state::leaders::LeaderCache;
 use crate::kafka::state::{RECOVERY_TIMEOUT, SharedRunState};
 use crate::kafka::workloads::consumer;
@@ -29,6 +29,9 @@ use crate::time::Nanos;
 /// How often the main thread steps the nemeses and reports progress.
 const TICK_INTERVAL: Duration = Duration::from_millis(20);
 
+/// How many of the latest faults a progress report searches for active faults.
+const RECENT_FAULTS: usize = 100;
+
 /// Runs the workload against `brokers`. Broker errors are recorded in the history, not returned.
 ///
 /// # Errors
@@ -39,41 +42,29 @@ pub fn run(
     observer: &mut dyn RunObserver,
 ) -> io::Result<RunRecording> {
     let seed = settings.seed;
-    let addresses = match brokers {
-        BrokersUnderTest::External(addresses) => {
-            addresses.iter().map(|address| (*address, *address)).collect()
-        }
-        BrokersUnderTest::Managed(machines, _) => {
-            machines.iter().map(BrokerMachine::addresses).collect()
-        }
-    };
+    let addresses = brokers.addresses();
+    let can_fail_over = addresses.len() > 1 && brokers.has_fault(BrokerFaultKind::Pause);
+    let has_quotas = brokers.has_fault(BrokerFaultKind::Quota);
+
     let mut run = SharedRunState::new(addresses, setup::plan_topics(settings));
     setup::create_topics(&mut run)?;
     run.leaders = setup::requires_leader_routing(&run).then(LeaderCache::default);
     let run = run;
-    let (groups, share_groups) = if settings.share {
+    let mut groups = Vec::new();
+    let mut share_groups = Vec::new();
+    if settings.share {
         let members = groups::members_per_group(settings.clients, settings.groups);
-        (Vec::new(), share::create_groups(&run, members)?)
+        share_groups = share::create_groups(&run, members)?;
     } else {
-        (groups::plan_groups(&run), Vec::new())
-    };
+        groups = groups::plan_groups(&run);
+    }
     setup::wait_for_coordinators(&run, &groups);
-    let can_fail_over = matches!(brokers, BrokersUnderTest::Managed(machines, faults)
-        if machines.len() > 1 && faults.contains(&BrokerFaultKind::Pause));
-    let has_quotas = matches!(brokers, BrokersUnderTest::Managed(_, faults)
-        if faults.contains(&BrokerFaultKind::Quota));
+
     if has_quotas {
         quota::require_support(&run)?;
     }
-    let nemeses = match brokers {
-        BrokersUnderTest::External(_) => Vec::new(),
-        BrokersUnderTest::Managed(machines, faults) => {
-            let schedule =
-                |seed| BrokerFaultSchedule::new(faults, settings.fault_interval_ns, seed);
-            let machines = (seed..).zip(machines);
-            machines.map(|(seed, machine)| Nemesis::new(machine, schedule(seed))).collect()
-        }
-    };
+
+    let nemeses = create_nemeses(brokers, settings);
     let mut reporter = ProgressReporter {
         run: &run,
         started_at_ns: run.active_time(),
@@ -93,18 +84,15 @@ pub fn run(
             clients.push(scope.spawn(|| quota::run_rounds(&run, settings.fault_interval_ns, seed)));
         }
         let crash = inject_faults(nemeses, &run, &mut reporter).err();
+
         elapsed_ns = run.active_time();
         run.end_workload();
         run.set_deadline_in(if crash.is_none() { RECOVERY_TIMEOUT } else { 0 });
-        while clients.iter().any(|client| !client.is_finished()) {
-            if !reporter.report("recovery") {
-                run.set_deadline_in(0);
-            }
-            thread::sleep(TICK_INTERVAL);
-        }
+        wait_for_clients(&clients, &run, &mut reporter);
         done.store(true, Ordering::Relaxed);
         crash
     });
+
     let mut finished = reporter.report("final polls") && crash.is_none();
     if finished {
         finished = consumer::run_final_polls(&run);
@@ -115,10 +103,22 @@ pub fn run(
             member::record_final_offsets(&run, &groups);
         }
     }
+
     let mut history = std::mem::take(&mut run.state().history);
     history.finished = finished;
     history.crash = crash.map(|error| NodeCrash { node: 0, text: error.to_string() });
     Ok(RunRecording { history, counts: MessageCounts::default(), trace: Vec::new(), elapsed_ns })
+}
+
+/// Creates a nemesis for each managed broker, each with a schedule of its own.
+fn create_nemeses<'a>(
+    brokers: &'a mut BrokersUnderTest,
+    settings: &KafkaRunSettings,
+) -> Vec<Nemesis<'a>> {
+    let BrokersUnderTest::Managed(machines, faults) = brokers else { return Vec::new() };
+    let schedule = |seed| BrokerFaultSchedule::new(faults, settings.fault_interval_ns, seed);
+    let machines = (settings.seed..).zip(machines);
+    machines.map(|(seed, machine)| Nemesis::new(machine, schedule(seed))).collect()
 }
 
 /// Injects faults until the workload ends, then heals them and waits for the brokers to recover.
@@ -130,12 +130,27 @@ fn inject_faults(
     loop {
         let elapsed = run.active_time().saturating_sub(reporter.started_at_ns);
         if elapsed >= reporter.time_limit_ns || !reporter.report("workload") {
-            // Heal all brokers before waiting: one may be unable to start while another is paused.
+            // Heal all brokers before waiting: a broker may be unable to start while another is
+            // paused.
             nemeses.iter_mut().try_for_each(Nemesis::heal)?;
             return nemeses.into_iter().try_for_each(|nemesis| nemesis.wait_for_recovery(run));
         }
         for nemesis in &mut nemeses {
             nemesis.tick(run, elapsed)?;
+        }
+        thread::sleep(TICK_INTERVAL);
+    }
+}
+
+/// Waits until the clients have completed their requests, or have given up at the run's deadline.
+fn wait_for_clients(
+    clients: &[ScopedJoinHandle<'_, ()>],
+    run: &SharedRunState,
+    reporter: &mut ProgressReporter<'_>,
+) {
+    while clients.iter().any(|client| !client.is_finished()) {
+        if !reporter.report("recovery") {
+            run.set_deadline_in(0);
         }
         thread::sleep(TICK_INTERVAL);
     }
@@ -155,8 +170,8 @@ impl ProgressReporter<'_> {
         let now = self.run.now();
         let active_time = self.run.active_time();
         let state = self.run.state();
-        let active = state.history.faults.iter().rev().take(100);
-        let active = active.filter(|fault| fault.until_ns.is_none_or(|until| until > now));
+        let recent = state.history.faults.iter().rev().take(RECENT_FAULTS);
+        let active = recent.filter(|fault| fault.until_ns.is_none_or(|until| until > now));
         let snapshot = RunProgress {
             elapsed_ns: active_time.saturating_sub(self.started_at_ns),
             time_limit_ns: self.time_limit_ns,

@@ -12,11 +12,13 @@ use std::time::{Duration, Instant, SystemTime};
 
 use self::leaders::LeaderCache;
 use self::topics::TopicLayout;
+
 use crate::history::{
     Action, Fault, History, KeyId, Offset, Operation, OperationError, Outcome, ProtocolRule,
     ProtocolViolation,
 };
 use crate::kafka::wire::connection::RequestError;
+use crate::kafka::wire::requests::topics::TopicShape;
 use crate::measure::OutcomeCounts;
 use crate::time::{Nanos, SECOND};
 
@@ -27,11 +29,11 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 const SELF_PAUSE_THRESHOLD: Nanos = 2 * SECOND;
 
 /// The group session timeout: the minimum that Kafka allows by default.
-pub(crate) const SESSION_TIMEOUT: Nanos = 6 * SECOND;
+pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// How long a group may stall after a member fault: one session timeout to evict the member, and
 /// another for the others to rejoin.
-pub(crate) const MEMBER_FAULT_DURATION: Nanos = 2 * SESSION_TIMEOUT;
+pub(crate) const MEMBER_FAULT_DURATION: Nanos = 2 * SESSION_TIMEOUT.as_secs() * SECOND;
 
 /// How long clients have to complete their requests after all faults are healed. It covers the
 /// checker's threshold for a stuck operation, plus the time a group may wait for crashed members.
@@ -42,9 +44,24 @@ const MAX_REPLICATION_FACTOR: usize = 3;
 /// The maximum number of malformed responses to record.
 const MAX_VIOLATIONS: usize = 10_000;
 
+/// The two addresses of a broker. They are the same unless there is a proxy.
+#[derive(Clone, Copy)]
+pub(crate) struct BrokerAddresses {
+    /// The broker's own address, which bypasses the proxy.
+    pub(crate) listen: SocketAddr,
+    /// The address that clients connect to.
+    pub(crate) client: SocketAddr,
+}
+
+impl BrokerAddresses {
+    pub(crate) fn without_proxy(address: SocketAddr) -> Self {
+        Self { listen: address, client: address }
+    }
+}
+
 pub(crate) struct SharedRunState {
-    /// Each broker's `(listen address, client address)`.
-    addresses: Vec<(SocketAddr, SocketAddr)>,
+    /// Never empty.
+    addresses: Vec<BrokerAddresses>,
     /// The number of connections so far, for round-robin broker selection.
     connections: AtomicUsize,
     pub(crate) topics: TopicLayout,
@@ -133,6 +150,7 @@ impl LockedRunState {
         operation.completed_ns = now;
         operation.outcome = outcome;
         let ends = operation.message_end_offsets();
+        // A transactional member calls `mark_consumed` itself, once its transaction has committed.
         let counts_as_consumed = operation.group.is_some() && !operation.read_committed;
         for &(key, end) in &ends {
             let end_offset = self.end_offsets.entry(key).or_default();
@@ -153,9 +171,9 @@ impl LockedRunState {
 }
 
 impl SharedRunState {
-    pub(crate) fn new(addresses: Vec<(SocketAddr, SocketAddr)>, topics: TopicLayout) -> Self {
-        let keys = topics.all_keys().into_iter().map(|key| topics.partition(key));
-        let keys = keys.map(|(topic, partition)| format!("{topic}/{partition}")).collect();
+    pub(crate) fn new(addresses: Vec<BrokerAddresses>, topics: TopicLayout) -> Self {
+        assert!(!addresses.is_empty(), "a run needs a broker");
+        let keys = topics.key_names(&topics.all_keys());
         let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).ok();
         let started_ms = since_epoch.and_then(|time| u64::try_from(time.as_millis()).ok());
         let history = History { keys, started_ms, ..History::default() };
@@ -178,23 +196,24 @@ impl SharedRunState {
     /// Returns the client address of the next broker, round-robin.
     pub(crate) fn next_broker_address(&self) -> SocketAddr {
         let count = self.connections.fetch_add(1, Ordering::Relaxed);
-        self.addresses[count % self.addresses.len()].1
+        self.addresses[count % self.addresses.len()].client
     }
 
-    /// Returns the replication factor for new topics.
-    pub(crate) fn replication_factor(&self) -> i16 {
-        i16::try_from(self.addresses.len().min(MAX_REPLICATION_FACTOR)).unwrap_or(1)
+    /// Returns the shape of a new topic, whose replication factor depends on the number of brokers.
+    pub(crate) fn topic_shape(&self, partitions: i32) -> TopicShape {
+        let replicas = self.addresses.len().min(MAX_REPLICATION_FACTOR);
+        TopicShape { partitions, replication_factor: i16::try_from(replicas).unwrap_or(1) }
     }
 
     /// Returns each broker's listen address, which bypasses the proxy.
     pub(crate) fn listen_addresses(&self) -> impl Iterator<Item = SocketAddr> + Clone {
-        self.addresses.iter().map(|(listen_address, _)| *listen_address)
+        self.addresses.iter().map(|broker| broker.listen)
     }
 
     /// Maps a broker's client address to its listen address, which bypasses the proxy.
     pub(crate) fn listen_address_of(&self, address: SocketAddr) -> SocketAddr {
-        let broker = self.addresses.iter().find(|(_, client_address)| *client_address == address);
-        broker.map_or(address, |(listen_address, _)| *listen_address)
+        let broker = self.addresses.iter().find(|broker| broker.client == address);
+        broker.map_or(address, |broker| broker.listen)
     }
 
     /// Maps an advertised host and port to that broker's client address. Falls back to the resolved
@@ -204,9 +223,8 @@ impl SharedRunState {
             return self.next_broker_address(); // skips a DNS lookup, which can take seconds
         }
         let resolved: Vec<_> = (host, port).to_socket_addrs().into_iter().flatten().collect();
-        let broker =
-            self.addresses.iter().find(|(listen_address, _)| resolved.contains(listen_address));
-        let client_address = broker.map(|(_, address)| *address);
+        let broker = self.addresses.iter().find(|broker| resolved.contains(&broker.listen));
+        let client_address = broker.map(|broker| broker.client);
         client_address
             .or_else(|| resolved.first().copied())
             .unwrap_or_else(|| self.next_broker_address())
@@ -234,7 +252,7 @@ impl SharedRunState {
                 let extend = |time: Nanos| Some(time.saturating_add(slept));
                 let _ = self.deadline_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, extend);
                 let fault =
-                    self.record_fault_start(last, ("pause", "the checker itself".into()), None);
+                    self.record_fault_start(last, "pause", "the checker itself".into(), None);
                 self.record_fault_end(fault);
             }
             last = now;
@@ -287,25 +305,27 @@ impl SharedRunState {
         state.process_count
     }
 
+    /// Returns the context of a new client that belongs to no group or transaction.
+    pub(crate) fn new_caller(&self) -> OperationContext {
+        OperationContext { process: self.next_process_number(), ..OperationContext::default() }
+    }
+
     /// Records an invocation and returns its index in the history.
     pub(crate) fn record_invocation(&self, caller: OperationContext, action: Action) -> usize {
-        let OperationContext { process, group, generation, uses_member_epoch, .. } = caller;
-        let OperationContext { sequence, transaction, copy_of, read_committed, is_final, .. } =
-            caller;
         let mut state = self.state();
         // Read the clock under the lock, so that operations are ordered by invocation time.
         let invoked_ns = self.now();
         state.history.operations.push(Operation {
-            process,
+            process: caller.process,
             node: 0,
-            group,
-            generation,
-            uses_member_epoch,
-            sequence,
-            transaction,
-            copy_of,
-            read_committed,
-            is_final,
+            group: caller.group,
+            generation: caller.generation,
+            uses_member_epoch: caller.uses_member_epoch,
+            sequence: caller.sequence,
+            transaction: caller.transaction,
+            copy_of: caller.copy_of,
+            read_committed: caller.read_committed,
+            is_final: caller.is_final,
             invoked_ns,
             completed_ns: invoked_ns,
             outcome: Outcome::Info(OperationError { code: 0, text: "the run ended".into() }),
@@ -336,7 +356,8 @@ impl SharedRunState {
     pub(crate) fn record_fault_start(
         &self,
         from_ns: Nanos,
-        (kind, detail): (&str, String),
+        kind: &str,
+        detail: String,
         group: Option<u32>,
     ) -> usize {
         let faults = &mut self.state().history.faults;
@@ -398,10 +419,14 @@ impl SharedRunState {
         let at_ns = self.now();
         let violations = &mut self.state().history.violations;
         if violations.len() < MAX_VIOLATIONS {
-            let rule = ProtocolRule::MalformedReply;
-            let text = text.clone();
-            let line = String::new();
-            violations.push(ProtocolViolation { at_ns, node: 0, line_number: 0, rule, text, line });
+            violations.push(ProtocolViolation {
+                at_ns,
+                node: 0,
+                line_number: 0,
+                rule: ProtocolRule::MalformedReply,
+                text: text.clone(),
+                line: String::new(),
+            });
         }
     }
 }

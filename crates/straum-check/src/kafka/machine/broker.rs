@@ -19,6 +19,10 @@ const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The ports that brokers listen on. They are below the ephemeral range, because a client
 /// reconnecting to a dead broker could otherwise be assigned that broker's port.
 const PORTS: std::ops::Range<u16> = 10_000..32_768;
+/// The number of random ports to try.
+const MAX_PORT_ATTEMPTS: u32 = 100;
+/// Kafka's default port.
+const DEFAULT_PORT: u16 = 9092;
 /// The number of log lines to show.
 const TAIL_LINES: usize = 20;
 /// The number of bytes to read from the end of the log to find those lines.
@@ -158,7 +162,7 @@ fn read_tail(log: &Path) -> io::Result<String> {
 
 /// Returns Kafka's default address, `127.0.0.1:9092`, after checking that it is free.
 fn default_address() -> io::Result<SocketAddr> {
-    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 9092));
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, DEFAULT_PORT));
     TcpListener::bind(address).map(|_| address).map_err(|error| {
         io::Error::other(format!(
             "Kafka's default address {address} is unavailable: {error}; add {{port}} \
@@ -170,7 +174,7 @@ fn default_address() -> io::Result<SocketAddr> {
 /// Returns a UDP socket whose port is free for TCP.
 fn claim_free_port() -> io::Result<UdpSocket> {
     let mut last_error = io::Error::other("no free port found");
-    for _ in 0..100 {
+    for _ in 0..MAX_PORT_ATTEMPTS {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, fastrand::u16(PORTS)));
         match UdpSocket::bind(address).and_then(|claim| TcpListener::bind(address).map(|_| claim)) {
             Ok(claim) => return Ok(claim),

@@ -32,6 +32,7 @@ const BLOCK_BYTES: u64 = 4096;
 const STALL_MS: std::ops::RangeInclusive<u64> = 10..=300;
 /// The number of attempts to mount or unmount, which an exiting process can briefly block.
 const MAX_ATTEMPTS: u32 = 100;
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// A loop-mounted disk that is unmounted on drop. No process may have a file open on it at that
 /// point.
@@ -57,7 +58,8 @@ impl LoopDisk {
     pub(super) fn new(dir: &Path) -> io::Result<Self> {
         let with_requirements = |error| {
             io::Error::other(format!(
-                "the power, full-disk and slow-disk faults require root, mkfs.ext4 and a loop device: {error}"
+                "the power, full-disk and slow-disk faults require root, mkfs.ext4 and a loop \
+                 device: {error}"
             ))
         };
         if !geteuid().is_root() {
@@ -139,7 +141,8 @@ impl LoopDisk {
     }
 
     /// Fills or empties the ballast file to match `self.full`. Also needed after a power failure,
-    /// which can undo either change. Removing the file would free nothing while a child has it open.
+    /// which can undo either change. Removing the file would free nothing while a child process
+    /// has it open.
     fn update_ballast(&self) -> io::Result<()> {
         let ballast = File::create(self.mount_point.join("ballast"))?;
         // ext4 reuses freed space only after an fsync.
@@ -155,7 +158,8 @@ impl LoopDisk {
             File::create(self.mount_point.join("mounted")).map(drop).map_err(|error| {
                 let _ = run_command("umount", &[self.mount_point.as_ref()]);
                 io::Error::other(format!(
-                    "cannot remount the disk, which a container started during the run may be holding: {error}"
+                    "cannot remount the disk, which a container started during the run may be \
+                     holding: {error}"
                 ))
             })
         })
@@ -210,6 +214,7 @@ fn stall_until_stopped(data: &Path, lock: &Mutex<()>, stopped: &Receiver<()>, rn
 /// point, which would refer to the parent file system if the disk were not mounted.
 fn freeze_file_system(data: &Path, lock: &Mutex<()>, millis: u128) -> io::Result<()> {
     const SCRIPT: &str = r#"fsfreeze -f "$0" && { sleep "$1"; fsfreeze -u "$0"; }"#;
+    assert!(millis < 1_000, "the duration is written as a fraction of a second");
     let _guard = acquire_lock(lock);
     let seconds = format!("0.{millis:03}");
     run_command("sh", &["-c".as_ref(), SCRIPT.as_ref(), data.as_ref(), seconds.as_ref()])
@@ -224,7 +229,7 @@ fn with_retries(mut attempt: impl FnMut() -> io::Result<()>) -> io::Result<()> {
         if attempt().is_ok() {
             return Ok(());
         }
-        thread::sleep(Duration::from_millis(20));
+        thread::sleep(RETRY_DELAY);
     }
     attempt()
 }

@@ -9,17 +9,24 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
+use crate::fault::timetable::derive_rng;
+
 /// The timeout for connecting to the broker.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_FRAME_BYTES: u32 = 256 * 1024 * 1024;
 /// The range of delays for a delayed frame.
 const DELAY_MS: std::ops::RangeInclusive<u64> = 10..=500;
 
+/// How long to wait for connections to close after running out of file descriptors.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(10);
+/// How often to wake the acceptor until it notices the shutdown.
+const WAKE_INTERVAL: Duration = Duration::from_millis(1);
+
 /// A fault-injecting proxy in front of one broker. Dropping it closes all connections.
 #[derive(Debug)]
 pub(super) struct FaultProxy {
     address: SocketAddr,
-    shared: Arc<ProxyInner>,
+    inner: Arc<ProxyInner>,
     acceptor: Option<thread::JoinHandle<()>>,
 }
 
@@ -49,6 +56,12 @@ struct ProxiedConnection {
     broker: Option<Arc<TcpStream>>,
 }
 
+/// The two sides of a connection that the broker has accepted.
+struct Sockets {
+    client: Arc<TcpStream>,
+    broker: Arc<TcpStream>,
+}
+
 /// The action that the proxy takes on a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FrameAction {
@@ -72,10 +85,10 @@ impl FaultProxy {
         let address = listener.local_addr()?;
         let state = Mutex::default();
         let changed = Condvar::new();
-        let shared = Arc::new(ProxyInner { broker, seed, state, changed });
-        let for_thread = Arc::clone(&shared);
+        let inner = Arc::new(ProxyInner { broker, seed, state, changed });
+        let for_thread = Arc::clone(&inner);
         let acceptor = thread::Builder::new().spawn(move || accept_loop(&listener, &for_thread))?;
-        Ok(Self { address, shared, acceptor: Some(acceptor) })
+        Ok(Self { address, inner, acceptor: Some(acceptor) })
     }
 
     /// Returns the address that clients connect to.
@@ -85,29 +98,29 @@ impl FaultProxy {
 
     /// Starts delaying, holding, dropping and truncating some frames.
     pub(super) fn inject_fault(&self) {
-        self.shared.state().is_faulty = true;
+        self.inner.state().is_faulty = true;
     }
 
     /// Heals the fault. Held frames are delivered even if their clients have timed out.
     pub(super) fn heal_fault(&self) {
-        self.shared.state().is_faulty = false;
-        self.shared.changed.notify_all();
+        self.inner.state().is_faulty = false;
+        self.inner.changed.notify_all();
     }
 }
 
 impl Drop for FaultProxy {
     fn drop(&mut self) {
-        let mut state = self.shared.state();
+        let mut state = self.inner.state();
         state.closed = true;
         state.open.values().for_each(ProxiedConnection::close);
         drop(state);
-        self.shared.changed.notify_all();
+        self.inner.changed.notify_all();
         while self.acceptor.as_ref().is_some_and(|acceptor| !acceptor.is_finished()) {
             let _ = TcpStream::connect(self.address); // wakes the acceptor
-            thread::sleep(Duration::from_millis(1));
+            thread::sleep(WAKE_INTERVAL);
         }
-        let state = self.shared.state();
-        drop(self.shared.changed.wait_while(state, |state| !state.open.is_empty()));
+        let state = self.inner.state();
+        drop(self.inner.changed.wait_while(state, |state| !state.open.is_empty()));
     }
 }
 
@@ -119,24 +132,24 @@ impl ProxiedConnection {
     }
 }
 
-fn accept_loop(listener: &TcpListener, shared: &Arc<ProxyInner>) {
+fn accept_loop(listener: &TcpListener, inner: &Arc<ProxyInner>) {
     for client in listener.incoming() {
-        let mut state = shared.state();
+        let mut state = inner.state();
         if state.closed {
             return;
         }
         let Ok(client) = client.map(Arc::new) else {
             drop(state);
-            thread::sleep(Duration::from_millis(10)); // out of file descriptors; wait for some to close
+            thread::sleep(ACCEPT_BACKOFF);
             continue;
         };
         state.accepted += 1;
         let id = state.accepted;
         state.open.insert(id, ProxiedConnection { client, broker: None });
         drop(state);
-        let for_thread = Arc::clone(shared);
+        let for_thread = Arc::clone(inner);
         if thread::Builder::new().spawn(move || for_thread.proxy_connection(id)).is_err() {
-            shared.remove_connection(id);
+            inner.remove_connection(id);
         }
     }
 }
@@ -149,9 +162,8 @@ impl ProxyInner {
     /// Proxies a connection until it closes.
     fn proxy_connection(&self, id: u64) {
         // Any error closes the connection.
-        let _ = self.connect_to_broker(id).and_then(|(client, broker)| {
-            let seed = self.seed ^ id.wrapping_mul(0x9E37_79B9_7F4A_7C15);
-            let mut rng = Rng::with_seed(seed);
+        let _ = self.connect_to_broker(id).and_then(|Sockets { client, broker }| {
+            let mut rng = derive_rng(self.seed, id);
             let mut responses_rng = rng.fork();
             thread::scope(|scope| {
                 let responses =
@@ -164,7 +176,7 @@ impl ProxyInner {
         self.remove_connection(id);
     }
 
-    fn connect_to_broker(&self, id: u64) -> io::Result<(Arc<TcpStream>, Arc<TcpStream>)> {
+    fn connect_to_broker(&self, id: u64) -> io::Result<Sockets> {
         let broker = Arc::new(TcpStream::connect_timeout(&self.broker, CONNECT_TIMEOUT)?);
         broker.set_nodelay(true)?;
         let mut state = self.state();
@@ -173,7 +185,7 @@ impl ProxyInner {
             Some(connection) if !closed => {
                 connection.client.set_nodelay(true)?;
                 connection.broker = Some(Arc::clone(&broker));
-                Ok((Arc::clone(&connection.client), broker))
+                Ok(Sockets { client: Arc::clone(&connection.client), broker })
             }
             _ => Err(io::ErrorKind::NotConnected.into()),
         }
@@ -237,6 +249,7 @@ impl ProxyInner {
 /// Chooses a random action for a frame. Most frames are forwarded, so that connections make
 /// progress.
 fn choose_frame_action(rng: &mut Rng) -> FrameAction {
+    // The ranges are percentages.
     match rng.u32(..100) {
         0 => FrameAction::Hold,
         1 => FrameAction::Blackhole,
@@ -302,8 +315,8 @@ mod tests {
                 assert_eq!(client.read(&mut [0]).unwrap_or(0), 0, "client should see the close");
             }
         }
-        let open = proxy.shared.state();
-        drop(proxy.shared.changed.wait_while(open, |state| !state.open.is_empty()));
+        let open = proxy.inner.state();
+        drop(proxy.inner.changed.wait_while(open, |state| !state.open.is_empty()));
     }
 
     #[test]
@@ -312,7 +325,8 @@ mod tests {
         let connect = || TcpStream::connect(proxy.address()).unwrap();
         proxy.inject_fault();
         let mut client = connect();
-        client.set_read_timeout(Some(Duration::from_secs(2))).unwrap(); // a held frame would block the read
+        // A held frame would block the read.
+        client.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
         while client.write_all(&FRAME).is_ok() && is_echoed(&client) {}
         proxy.heal_fault();
         let mut client = connect();
@@ -328,15 +342,15 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let from = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let mut to = listener.accept().unwrap().0;
-        assert!(proxy.shared.forward_frame(&FRAME, &from, FrameAction::Disconnect).is_err());
-        assert!(proxy.shared.forward_frame(&FRAME, &from, FrameAction::Truncate).is_err());
+        assert!(proxy.inner.forward_frame(&FRAME, &from, FrameAction::Disconnect).is_err());
+        assert!(proxy.inner.forward_frame(&FRAME, &from, FrameAction::Truncate).is_err());
         let mut half = [0; 4];
         to.read_exact(&mut half).unwrap();
         assert_eq!(half, FRAME[..4]);
 
         proxy.inject_fault();
         thread::scope(|scope| {
-            scope.spawn(|| proxy.shared.forward_frame(&FRAME, &from, FrameAction::Hold).unwrap());
+            scope.spawn(|| proxy.inner.forward_frame(&FRAME, &from, FrameAction::Hold).unwrap());
             to.set_nonblocking(true).unwrap();
             assert!(to.read(&mut half).is_err(), "held frame should not arrive yet");
             to.set_nonblocking(false).unwrap();

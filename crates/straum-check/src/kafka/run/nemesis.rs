@@ -1,7 +1,6 @@
 //! The nemesis, which injects scheduled faults into one broker and records them in the history.
 
 use std::io;
-use std::net::SocketAddr;
 
 use crate::kafka::fault::{BrokerFaultKind, BrokerFaultSchedule, BrokerFaultStep};
 use crate::kafka::machine::BrokerMachine;
@@ -13,10 +12,15 @@ pub(super) struct Nemesis<'a> {
     schedule: BrokerFaultSchedule,
     is_pause_scheduled: bool,
     is_paused: bool,
-    /// The active faults, with their indexes in the history.
-    active: Vec<(BrokerFaultKind, usize)>,
+    active: Vec<ActiveFault>,
     /// The history indexes of healed faults. They are recorded as ended once the broker responds.
     recovering: Vec<usize>,
+}
+
+struct ActiveFault {
+    kind: BrokerFaultKind,
+    /// The index of the fault in the history.
+    index: usize,
 }
 
 impl<'a> Nemesis<'a> {
@@ -39,32 +43,17 @@ impl<'a> Nemesis<'a> {
         while let Some(step) = self.schedule.take_due(elapsed) {
             match step.kind() {
                 BrokerFaultKind::Pause => self.is_pause_scheduled = !step.is_heal(),
-                BrokerFaultKind::Quota => {} // A client injects it.
+                BrokerFaultKind::Quota => {} // The `quota` workload injects this fault.
                 _ => self.apply(run, step)?,
             }
         }
-        let pause_mode = run.state().pause_mode;
-        let is_paused = match pause_mode {
-            PauseMode::Scheduled => self.is_pause_scheduled,
-            PauseMode::Suspended => false,
-            PauseMode::Only(address) => address == self.machine.addresses().1,
-        };
-        if is_paused != self.is_paused {
-            self.is_paused = is_paused;
-            self.apply(
-                run,
-                if is_paused {
-                    BrokerFaultStep::Inject(BrokerFaultKind::Pause)
-                } else {
-                    BrokerFaultStep::Heal(BrokerFaultKind::Pause)
-                },
-            )?;
-        }
+        self.update_pause(run)?;
+
         // Probing a broker that is down or paused would block.
         let can_respond = !self
             .active
             .iter()
-            .any(|(kind, _)| kind.takes_broker_down() || *kind == BrokerFaultKind::Pause);
+            .any(|fault| fault.kind.takes_broker_down() || fault.kind == BrokerFaultKind::Pause);
         if !self.recovering.is_empty() && can_respond && self.machine.is_ready() {
             self.recovering.drain(..).for_each(|fault| run.record_fault_end(fault));
         }
@@ -74,17 +63,35 @@ impl<'a> Nemesis<'a> {
         }
     }
 
+    /// Pauses or resumes the broker, as the schedule and the run's pause mode require.
+    fn update_pause(&mut self, run: &SharedRunState) -> io::Result<()> {
+        let pause_mode = run.state().pause_mode;
+        let is_paused = match pause_mode {
+            PauseMode::Scheduled => self.is_pause_scheduled,
+            PauseMode::Suspended => false,
+            PauseMode::Only(address) => address == self.machine.client_address(),
+        };
+        if is_paused == self.is_paused {
+            return Ok(());
+        }
+        self.is_paused = is_paused;
+        let kind = BrokerFaultKind::Pause;
+        let step =
+            if is_paused { BrokerFaultStep::Inject(kind) } else { BrokerFaultStep::Heal(kind) };
+        self.apply(run, step)
+    }
+
     fn apply(&mut self, run: &SharedRunState, step: BrokerFaultStep) -> io::Result<()> {
         let from_ns = run.now(); // taken first, because stopping a broker can be slow
         let has_effect = self.machine.apply_fault_step(step)?;
         let kind = step.kind();
         if step.is_heal() {
-            let healed = self.active.extract_if(.., |(active_kind, _)| *active_kind == kind);
-            self.recovering.extend(healed.map(|(_, fault)| fault));
+            let healed = self.active.extract_if(.., |fault| fault.kind == kind);
+            self.recovering.extend(healed.map(|fault| fault.index));
         } else if has_effect {
-            let fault =
-                run.record_fault_start(from_ns, (kind.display_name(), step.to_string()), None);
-            self.active.push((kind, fault));
+            let index =
+                run.record_fault_start(from_ns, kind.display_name(), step.to_string(), None);
+            self.active.push(ActiveFault { kind, index });
         }
         Ok(())
     }
@@ -103,7 +110,7 @@ impl<'a> Nemesis<'a> {
     /// See [`tick`](Self::tick).
     pub(super) fn wait_for_recovery(mut self, run: &SharedRunState) -> io::Result<()> {
         self.machine.wait_until_ready(|| false)?;
-        self.recovering.extend(self.active.drain(..).map(|(_, fault)| fault));
+        self.recovering.extend(self.active.drain(..).map(|fault| fault.index));
         self.recovering.drain(..).for_each(|fault| run.record_fault_end(fault));
         Ok(())
     }

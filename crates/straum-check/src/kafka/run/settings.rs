@@ -5,6 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 
 use crate::kafka::fault::BrokerFaultKind;
 use crate::kafka::machine::BrokerMachine;
+use crate::kafka::state::BrokerAddresses;
 use crate::kafka::wire::probe::is_responsive;
 use crate::time::Nanos;
 
@@ -59,5 +60,21 @@ impl BrokersUnderTest {
             Ok(resolved)
         };
         addresses.iter().map(probe).collect::<io::Result<_>>().map(Self::External)
+    }
+
+    pub(super) fn addresses(&self) -> Vec<BrokerAddresses> {
+        match self {
+            Self::External(addresses) => {
+                addresses.iter().copied().map(BrokerAddresses::without_proxy).collect()
+            }
+            Self::Managed(machines, _) => {
+                let addresses = machines.iter().map(BrokerMachine::addresses);
+                addresses.map(|(listen, client)| BrokerAddresses { listen, client }).collect()
+            }
+        }
+    }
+
+    pub(super) fn has_fault(&self, kind: BrokerFaultKind) -> bool {
+        matches!(self, Self::Managed(_, faults) if faults.contains(&kind))
     }
 }

@@ -9,7 +9,7 @@ use crate::kafka::state::SharedRunState;
 use crate::kafka::state::topics::TopicLayout;
 use crate::kafka::wire::compacted;
 use crate::kafka::wire::errors::NOT_LEADER_OR_FOLLOWER;
-use crate::kafka::wire::requests::{self, error_codes};
+use crate::kafka::wire::requests::{self, classic_groups, error_codes};
 use crate::kafka::workloads::groups::ConsumerGroup;
 use crate::kafka::workloads::topic_creation::{CREATE_TOPICS_TIMEOUT, create_topics_with_configs};
 use crate::time::Nanos;
@@ -49,8 +49,10 @@ pub(super) fn create_topics(run: &mut SharedRunState) -> io::Result<()> {
         run.topics.names.iter().step_by(2).chain([&run.topics.empty]).cloned().collect::<Vec<_>>();
     let odd = run.topics.names.iter().skip(1).step_by(2).cloned().collect::<Vec<_>>();
     create_topics_with_configs(run, &even, &[])?;
-    run.topics.has_compacted_topics = run.topics.has_compacted_topics
-        && create_topics_with_configs(run, &odd, &compacted::TOPIC_CONFIGS).is_ok();
+    if run.topics.has_compacted_topics {
+        run.topics.has_compacted_topics =
+            create_topics_with_configs(run, &odd, &compacted::TOPIC_CONFIGS).is_ok();
+    }
     if run.topics.has_compacted_topics || odd.is_empty() {
         Ok(())
     } else {
@@ -76,9 +78,9 @@ pub(super) fn wait_for_coordinators(run: &SharedRunState, groups: &[ConsumerGrou
     run.set_deadline_in(CREATE_TOPICS_TIMEOUT);
     for group in groups {
         let partitions = run.topics.partitions(&run.topics.group_keys(group.number));
-        let request = requests::offset_fetch(&group.name, &partitions);
-        let _ = Client::for_group_coordinator(run, &group.name)
-            .call_with_retry(&request, requests::error_codes);
+        let request = classic_groups::offset_fetch(&group.name, &partitions);
+        let _ =
+            Client::for_group_coordinator(run, &group.name).call_with_retry(&request, error_codes);
     }
     run.set_deadline_in(Nanos::MAX);
 }

@@ -32,6 +32,7 @@ pub(super) fn start_clients<'s, 'r: 's>(
     let mut seeds = Rng::with_seed(settings.seed);
     let mut clients = Vec::new();
     let members = groups::members_per_group(settings.clients, settings.groups);
+
     for index in 0..settings.clients {
         clients.push(start_producer(scope, settings, run, index, seeds.u64(..)));
         let seed = seeds.u64(..);
@@ -53,20 +54,24 @@ pub(super) fn start_clients<'s, 'r: 's>(
             clients.push(scope.spawn(move || member.run()));
         }
     }
+
     if Client::new(run).supports_apis(&[topics::DELETE_TOPICS]) {
         let seed = seeds.u64(..);
         clients.push(scope.spawn(move || recreated_topic::run_recreate_loop(run, seed)));
         for index in 0..settings.clients {
-            let client = RecreatedTopicClient::new(run, index % 2 == 1, seeds.u64(..));
+            let sends_during_deletion = index % 2 == 1;
+            let client = RecreatedTopicClient::new(run, sends_during_deletion, seeds.u64(..));
             clients.push(scope.spawn(move || client.run()));
         }
     }
+
     if Client::new(run).supports_apis(&topics::REQUIRED_ADMIN_APIS) {
         for _ in 0..admin::CONCURRENT_TOPICS {
             let seed = seeds.u64(..);
             clients.push(scope.spawn(move || admin::run_rounds(run, seed)));
         }
     }
+
     let failover_interval = can_fail_over.then_some(settings.fault_interval_ns);
     let seed = seeds.u64(..);
     clients.push(scope.spawn(move || zombie::run_rounds(run, failover_interval, seed)));
@@ -113,7 +118,7 @@ fn start_producer<'s, 'r: 's>(
     })
 }
 
-/// Returns the protocol of the client with this index. Most use version 2.
+/// Returns the protocol of the client with this index. Two in three use version 2.
 fn transaction_protocol(index: usize) -> TransactionProtocol {
     if index % 3 == 2 { TransactionProtocol::V1 } else { TransactionProtocol::V2 }
 }

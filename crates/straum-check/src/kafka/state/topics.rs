@@ -1,6 +1,6 @@
 //! Maps the partitions of a run's topics to the logs of its history.
 
-use crate::history::KeyId;
+use crate::history::{KeyId, Offset};
 use crate::kafka::wire::requests::TopicPartition;
 
 /// The topics of a run. Each partition is a log in the history, identified by a [`KeyId`].
@@ -26,13 +26,14 @@ pub(crate) struct TopicLayout {
 
 impl TopicLayout {
     pub(crate) fn all_keys(&self) -> Vec<KeyId> {
-        (0..).zip(self.names.iter().flat_map(|_| 0..self.partitions)).map(|(key, _)| key).collect()
+        let topics = (0..).take(self.names.len());
+        topics.flat_map(|topic| self.topic_keys(topic)).collect()
     }
 
     pub(crate) fn partition(&self, key: KeyId) -> TopicPartition {
         let partitions = self.partitions.cast_unsigned();
         let topic = self.names.get((key / partitions) as usize).unwrap_or(&self.recreated);
-        (topic.clone(), (key % partitions).cast_signed())
+        TopicPartition { topic: topic.clone(), index: (key % partitions).cast_signed() }
     }
 
     /// Returns whether the log `key` is compacted.
@@ -46,12 +47,27 @@ impl TopicLayout {
     }
 
     /// Returns the key of a partition, if it belongs to the run.
-    pub(crate) fn key_of(&self, (topic, partition): &TopicPartition) -> Option<KeyId> {
-        let topic = self.names.iter().position(|name| name == topic)?;
-        let partition =
-            Some(*partition).filter(|partition| (0..self.partitions).contains(partition))?;
-        let key = i32::try_from(topic).ok()? * self.partitions + partition;
+    pub(crate) fn key_of(&self, partition: &TopicPartition) -> Option<KeyId> {
+        let topic = self.names.iter().position(|name| *name == partition.topic)?;
+        if !(0..self.partitions).contains(&partition.index) {
+            return None;
+        }
+        let key = i32::try_from(topic).ok()? * self.partitions + partition.index;
         Some(key.cast_unsigned())
+    }
+
+    /// Returns the names of logs in the history.
+    pub(crate) fn key_names(&self, keys: &[KeyId]) -> Vec<String> {
+        keys.iter().map(|key| self.partition(*key).to_string()).collect()
+    }
+
+    /// Converts the last consumed offset of each log, which is what the history records, to the
+    /// next offset of each partition, which is what Kafka commits.
+    pub(crate) fn next_offsets(
+        &self,
+        consumed: &[(KeyId, Offset)],
+    ) -> Vec<(TopicPartition, Offset)> {
+        consumed.iter().map(|(key, offset)| (self.partition(*key), offset + 1)).collect()
     }
 
     pub(crate) fn group_keys(&self, group: u32) -> Vec<KeyId> {
@@ -60,9 +76,8 @@ impl TopicLayout {
 
     /// Returns the logs of one incarnation of the recreated topic.
     pub(crate) fn incarnation_keys(&self, incarnation: u32) -> Vec<KeyId> {
-        self.topic_keys(
-            u32::try_from(self.names.len()).unwrap_or(u32::MAX).saturating_add(incarnation),
-        )
+        let other_topics = u32::try_from(self.names.len()).unwrap_or(u32::MAX);
+        self.topic_keys(other_topics.saturating_add(incarnation))
     }
 
     fn topic_keys(&self, topic: u32) -> Vec<KeyId> {

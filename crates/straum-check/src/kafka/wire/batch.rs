@@ -14,6 +14,9 @@ use crate::history::{Message, Offset};
 
 static CRC_32C: Crc<u32, Table<16>> = Crc::<u32, Table<16>>::new(&CRC_32_ISCSI);
 
+/// The size of a batch's base offset and length, which the length does not count.
+const LOG_OVERHEAD_BYTES: usize = 12;
+
 /// The offset of the first byte that the CRC covers.
 const CRC_START: usize = 21;
 
@@ -30,17 +33,27 @@ const TRANSACTIONAL_FLAG: i16 = 1 << 4;
 /// client records.
 const CONTROL_FLAG: i16 = 1 << 5;
 
+/// The identity that `InitProducerId` gives a producer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ProducerIdAndEpoch {
+    pub(crate) id: i64,
+    pub(crate) epoch: i16,
+}
+
 /// The producer fields of a batch header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ProducerSequence {
-    pub(crate) producer_id: i64,
-    pub(crate) epoch: i16,
+    pub(crate) producer: ProducerIdAndEpoch,
     pub(crate) base_sequence: i32,
     pub(crate) is_transactional: bool,
 }
 
-/// An aborted transaction in a fetch response, as `(producer ID, first offset)`.
-pub(crate) type AbortedTransaction = (i64, Offset);
+/// An aborted transaction in a fetch response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct AbortedTransaction {
+    pub(crate) producer_id: i64,
+    pub(crate) first_offset: Offset,
+}
 
 /// The records decoded from one partition of a fetch response.
 #[derive(Debug, PartialEq, Eq)]
@@ -49,6 +62,15 @@ pub(crate) struct FetchedRecords<T = Message> {
     /// The offset after the last batch. The client resumes here even if compaction emptied that
     /// batch.
     pub(crate) next_offset: Offset,
+}
+
+/// One batch of a fetch response. A control batch has no records.
+struct DecodedBatch<T> {
+    attributes: i16,
+    producer_id: i64,
+    records: Vec<(Offset, T)>,
+    /// The offset after the batch.
+    next_offset: Offset,
 }
 
 /// Returns the current Unix time in milliseconds.
@@ -64,29 +86,41 @@ pub(crate) fn encode(
     values: &[u64],
     compacted: bool,
 ) -> Vec<u8> {
-    let record = |writer: ByteWriter, (delta, value): (i64, u64)| {
-        let record = ByteWriter::default().i8(0).varint(0).varint(delta);
+    let write_record = |writer: ByteWriter, (offset_delta, value): (i64, u64)| {
+        let record = ByteWriter::default()
+            .i8(0) // attributes
+            .varint(0) // timestamp delta
+            .varint(offset_delta);
         let record = if compacted {
             compacted::encode_record(record, value)
         } else {
-            record.varint(-1).varint_bytes(value.to_string().as_bytes()).varint(0)
+            let without_key = record.null_varint_bytes();
+            without_key.varint_bytes(value.to_string().as_bytes()).varint(0) // no headers
         };
-        writer.varint_bytes(&record.0)
+        writer.varint_bytes(&record.into_bytes())
     };
     let records: Vec<_> = (0..).zip(values.iter().copied()).collect();
+    let last_offset_delta = i32::try_from(values.len()).unwrap_or(i32::MAX) - 1;
     let crc_payload = ByteWriter::default()
         .i16(if sequence.is_transactional { TRANSACTIONAL_FLAG } else { 0 })
-        .i32(i32::try_from(values.len()).unwrap_or(i32::MAX) - 1)
-        .i64(time_ms)
-        .i64(time_ms)
-        .i64(sequence.producer_id)
-        .i16(sequence.epoch)
+        .i32(last_offset_delta)
+        .i64(time_ms) // base timestamp
+        .i64(time_ms) // maximum timestamp
+        .i64(sequence.producer.id)
+        .i16(sequence.producer.epoch)
         .i32(sequence.base_sequence)
-        .array(records, record)
-        .0;
-    let length = i32::try_from(crc_payload.len() + 9).unwrap_or(i32::MAX);
-    let crc = CRC_32C.checksum(&crc_payload).cast_signed();
-    ByteWriter::default().i64(0).i32(length).i32(-1).i8(MAGIC).i32(crc).raw(&crc_payload).0
+        .array(records, write_record)
+        .into_bytes();
+
+    let length = CRC_START - LOG_OVERHEAD_BYTES + crc_payload.len();
+    ByteWriter::default()
+        .i64(0) // base offset, which the broker assigns
+        .i32(i32::try_from(length).unwrap_or(i32::MAX))
+        .i32(-1) // no leader epoch
+        .i8(MAGIC)
+        .i32(CRC_32C.checksum(&crc_payload).cast_signed())
+        .raw(&crc_payload)
+        .into_bytes()
 }
 
 /// Decodes the records of a fetch response, starting at `fetch_offset`. The first batch may start
@@ -117,50 +151,65 @@ pub(crate) fn decode_with<T>(
     // Aborted transactions whose marker has been read. Source: Kafka's `CompletedFetch`.
     let mut ended = HashSet::new();
     while let Some(batch) = split_next_batch(&mut bytes)? {
-        let (attributes, producer, mut decoded) = decode_batch(batch, &decode_fields)?;
-        let aborted_by_producer =
-            aborted.iter().filter(|(id, first)| *id == producer && *first < decoded.next_offset);
-        let transaction = aborted_by_producer.max();
-        if let Some(transaction) = transaction.filter(|_| attributes & TRANSACTIONAL_FLAG != 0) {
-            if attributes & CONTROL_FLAG != 0 {
+        let mut decoded = decode_batch(batch, &decode_fields)?;
+        if let Some(transaction) = last_aborted_transaction(aborted, &decoded) {
+            if decoded.attributes & CONTROL_FLAG != 0 {
                 ended.insert(transaction);
-            } else if !ended.contains(transaction) {
+            } else if !ended.contains(&transaction) {
                 decoded.records.clear();
             }
         }
-        // Skip earlier records only if the first batch reaches the fetch offset.
+
+        // Only the first batch may start before the fetch offset, and only if it reaches that offset.
+        // Any other early record is the broker's mistake, and is kept for the checker to report.
         let is_skipped = |offset: Offset| {
             is_first && decoded.next_offset > fetch_offset && offset < fetch_offset
         };
-        fetched
-            .records
-            .extend(decoded.records.into_iter().filter(|(offset, _)| !is_skipped(*offset)));
+        let kept = decoded.records.into_iter().filter(|(offset, _)| !is_skipped(*offset));
+        fetched.records.extend(kept);
         fetched.next_offset = decoded.next_offset.max(fetched.next_offset);
         is_first = false;
     }
     Ok(fetched)
 }
 
+/// Returns the last transaction of a batch's producer that was aborted and started no later than the
+/// batch. The batch belongs to that transaction, unless its marker came in between.
+fn last_aborted_transaction<T>(
+    aborted: &[AbortedTransaction],
+    batch: &DecodedBatch<T>,
+) -> Option<AbortedTransaction> {
+    if batch.attributes & TRANSACTIONAL_FLAG == 0 {
+        return None;
+    }
+    let candidates = aborted.iter().copied().filter(|transaction| {
+        transaction.producer_id == batch.producer_id && transaction.first_offset < batch.next_offset
+    });
+    candidates.max_by_key(|transaction| transaction.first_offset)
+}
+
 /// Splits the next batch off `bytes`. Returns `None` if it is incomplete.
 fn split_next_batch<'a>(bytes: &mut &'a [u8]) -> Result<Option<&'a [u8]>, DecodeError> {
     let mut head = ByteReader(bytes);
-    let (Ok(_), Ok(length)) = (head.i64(), head.i32()) else { return Ok(None) };
+    let (Ok(_base_offset), Ok(length)) = (head.i64(), head.i32()) else { return Ok(None) };
     let length = usize::try_from(length)
         .map_err(|_| DecodeError(format!("invalid batch length {length}")))?;
-    let Some((batch, rest)) = bytes.split_at_checked(12 + length) else { return Ok(None) };
+    let Some((batch, rest)) = bytes.split_at_checked(LOG_OVERHEAD_BYTES + length) else {
+        return Ok(None);
+    };
     *bytes = rest;
     Ok(Some(batch))
 }
 
-/// Decodes one batch into its attributes, producer ID and records.
 fn decode_batch<T>(
     batch: &[u8],
     decode_fields: impl Fn(ByteReader<'_>) -> Result<T, DecodeError>,
-) -> Result<(i16, i64, FetchedRecords<T>), DecodeError> {
+) -> Result<DecodedBatch<T>, DecodeError> {
     let mut reader = ByteReader(batch);
     let base = reader.i64()?;
     let malformed = |problem: &str| DecodeError(format!("batch at offset {base} {problem}"));
-    reader.take(8)?;
+    reader.take(8)?; // length, leader epoch
+
     if reader.i8()? != MAGIC {
         return Err(malformed("has an unsupported magic byte"));
     }
@@ -172,15 +221,17 @@ fn decode_batch<T>(
     if attributes & COMPRESSION_MASK != 0 {
         return Err(malformed("is compressed but was produced uncompressed"));
     }
-    let next_offset = base.saturating_add(reader.i32()?.into()).saturating_add(1);
-    reader.take(16)?;
-    let producer = reader.i64()?;
+
+    let last_offset_delta = reader.i32()?;
+    let next_offset = base.saturating_add(last_offset_delta.into()).saturating_add(1);
+    reader.take(16)?; // base timestamp, maximum timestamp
+    let producer_id = reader.i64()?;
     if attributes & CONTROL_FLAG != 0 {
-        return Ok((attributes, producer, FetchedRecords { records: Vec::new(), next_offset }));
+        return Ok(DecodedBatch { attributes, producer_id, records: Vec::new(), next_offset });
     }
-    reader.take(6)?;
+    reader.take(6)?; // producer epoch, base sequence
     let records = reader.array(|reader| decode_record(reader, base, &decode_fields))?;
-    Ok((attributes, producer, FetchedRecords { records, next_offset }))
+    Ok(DecodedBatch { attributes, producer_id, records, next_offset })
 }
 
 fn decode_record<T>(
@@ -190,15 +241,15 @@ fn decode_record<T>(
 ) -> Result<(Offset, T), DecodeError> {
     let length = usize::try_from(reader.varint()?).unwrap_or(0);
     let mut record = ByteReader(reader.take(length)?);
-    record.i8()?;
-    record.varint()?;
+    let _attributes = record.i8()?;
+    let _timestamp_delta = record.varint()?;
     let offset = base + record.varint()?;
     Ok((offset, decode_fields(record)?))
 }
 
 /// Skips the key of a record and parses its value.
 pub(crate) fn decode_value(record: &mut ByteReader<'_>) -> Result<Message, DecodeError> {
-    record.nullable_varint_bytes()?;
+    let _key = record.nullable_varint_bytes()?;
     Ok(parse_message(record.nullable_varint_bytes()?.unwrap_or_default()))
 }
 
@@ -215,8 +266,11 @@ fn parse_message(value: &[u8]) -> Message {
 mod tests {
     use super::*;
 
-    const SEQUENCE: ProducerSequence =
-        ProducerSequence { producer_id: 7, epoch: 0, base_sequence: 3, is_transactional: false };
+    const SEQUENCE: ProducerSequence = ProducerSequence {
+        producer: ProducerIdAndEpoch { id: 7, epoch: 0 },
+        base_sequence: 3,
+        is_transactional: false,
+    };
 
     fn batch_at(base: i64, values: &[u64]) -> Vec<u8> {
         let mut batch = encode(SEQUENCE, 1_700_000_000_000, values, false);
@@ -272,10 +326,11 @@ mod tests {
             assert_eq!(fetched.next_offset, 6);
             fetched.records.into_iter().map(|(offset, _)| offset).collect::<Vec<_>>()
         };
+        let abort = |producer_id, first_offset| AbortedTransaction { producer_id, first_offset };
         assert_eq!(values(&[]), [0, 2, 4]);
-        assert_eq!(values(&[(7, 2)]), [0, 4]);
-        assert_eq!(values(&[(7, 0), (7, 4)]), [2]);
-        assert_eq!(values(&[(8, 2)]), [0, 2, 4]);
+        assert_eq!(values(&[abort(7, 2)]), [0, 4]);
+        assert_eq!(values(&[abort(7, 0), abort(7, 4)]), [2]);
+        assert_eq!(values(&[abort(8, 2)]), [0, 2, 4]);
     }
 
     #[test]

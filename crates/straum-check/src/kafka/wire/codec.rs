@@ -4,14 +4,25 @@
 //! versions, which have fixed-size lengths and no tagged fields. Flexible versions use the
 //! `compact_*` and `*_tags` methods.
 
+/// The compact encoding of a null string, array or byte sequence.
+pub(crate) const COMPACT_NULL: i8 = 0;
+
+/// The bit of a varint's byte that is set if another byte follows.
+const VARINT_CONTINUES: u8 = 0x80;
+
 /// A description of a malformed response, written for the broker's developer.
 #[derive(Debug)]
 pub(crate) struct DecodeError(pub(crate) String);
 
+/// A builder that appends encoded values to a buffer.
 #[derive(Debug, Default)]
-pub(crate) struct ByteWriter(pub(crate) Vec<u8>);
+pub(crate) struct ByteWriter(Vec<u8>);
 
 impl ByteWriter {
+    pub(crate) fn into_bytes(self) -> Vec<u8> {
+        self.0
+    }
+
     /// Appends bytes without a length prefix.
     pub(crate) fn raw(mut self, bytes: &[u8]) -> Self {
         self.0.extend(bytes);
@@ -54,6 +65,24 @@ impl ByteWriter {
         items.fold(writer, write)
     }
 
+    /// Writes a null array or byte sequence.
+    pub(crate) fn null_array(self) -> Self {
+        self.i32(-1)
+    }
+
+    pub(crate) fn null_string(self) -> Self {
+        self.i16(-1)
+    }
+
+    /// Writes a null key or value of a record.
+    pub(crate) fn null_varint_bytes(self) -> Self {
+        self.varint(-1)
+    }
+
+    pub(crate) fn bool(self, value: bool) -> Self {
+        self.i8(value.into())
+    }
+
     fn length_prefix(self, count: usize) -> Self {
         self.i32(i32::try_from(count).unwrap_or(i32::MAX))
     }
@@ -69,8 +98,8 @@ impl ByteWriter {
     }
 
     fn unsigned_varint(mut self, mut rest: u64) -> Self {
-        while rest >= 0x80 {
-            self.0.push(rest.to_le_bytes()[0] | 0x80);
+        while rest >= u64::from(VARINT_CONTINUES) {
+            self.0.push(rest.to_le_bytes()[0] | VARINT_CONTINUES);
             rest >>= 7;
         }
         self.0.push(rest.to_le_bytes()[0]);
@@ -104,6 +133,11 @@ impl ByteWriter {
 pub(crate) struct ByteReader<'a>(pub(crate) &'a [u8]);
 
 impl<'a> ByteReader<'a> {
+    /// Returns the bytes that have not been read yet.
+    pub(crate) fn remaining(&self) -> &'a [u8] {
+        self.0
+    }
+
     pub(crate) fn take(&mut self, count: usize) -> Result<&'a [u8], DecodeError> {
         let (taken, rest) = self.0.split_at_checked(count).ok_or_else(|| {
             DecodeError(format!("unexpected end of data, {} bytes missing", count - self.0.len()))
@@ -171,8 +205,8 @@ impl<'a> ByteReader<'a> {
         let mut value = 0;
         for shift in (0..64).step_by(7) {
             let byte = self.fixed_bytes::<1>()?[0];
-            value |= u64::from(byte & 0x7f) << shift;
-            if byte < 0x80 {
+            value |= u64::from(byte & !VARINT_CONTINUES) << shift;
+            if byte < VARINT_CONTINUES {
                 return Ok(value);
             }
         }
@@ -196,7 +230,7 @@ impl<'a> ByteReader<'a> {
     /// Skips tagged fields.
     pub(crate) fn skip_tags(&mut self) -> Result<(), DecodeError> {
         for _ in 0..self.unsigned_varint()? {
-            self.unsigned_varint()?;
+            let _tag = self.unsigned_varint()?;
             let length = self.unsigned_varint()?;
             self.take(usize::try_from(length).unwrap_or(usize::MAX))?;
         }

@@ -17,6 +17,9 @@ pub(crate) const TOPIC_CONFIGS: [(&str, &str); 6] = [
     ("segment.bytes", "1048576"),
 ];
 
+/// The size of a record key, which is a number.
+const KEY_BITS: u32 = 8;
+
 /// The mean number of records per tombstone.
 const RECORDS_PER_TOMBSTONE: u32 = 6;
 
@@ -32,8 +35,8 @@ const NUMBER_HEADER: &[u8] = b"number";
 pub(crate) fn derive_keyed_record(number: u64) -> KeyedRecord {
     let mut rng = Rng::with_seed(number);
     // Skewed: one record in 8 has key 1, while each key from 128 to 255 occurs about once in 1,000.
-    let first = 1 << rng.u32(..8);
-    let key = first + rng.u32(..first);
+    let power_of_two = 1 << rng.u32(..KEY_BITS);
+    let key = power_of_two + rng.u32(..power_of_two);
     KeyedRecord { key, tombstone: rng.u32(..RECORDS_PER_TOMBSTONE) == 0 }
 }
 
@@ -43,13 +46,14 @@ pub(crate) fn encode_record(writer: ByteWriter, number: u64) -> ByteWriter {
     let writer = writer.varint_bytes(key.to_string().as_bytes());
     if tombstone {
         return writer
-            .varint(-1)
-            .varint(1)
+            .null_varint_bytes() // value
+            .varint(1) // number of headers
             .varint_bytes(NUMBER_HEADER)
             .varint_bytes(number.to_string().as_bytes());
     }
     let length = if number.is_multiple_of(PADDED_VALUE_PERIOD) { PADDED_VALUE_BYTES } else { 0 };
-    writer.varint_bytes(format!("{number:<length$}").as_bytes()).varint(0)
+    let value = format!("{number:<length$}");
+    writer.varint_bytes(value.as_bytes()).varint(0) // no headers
 }
 
 /// Decodes a record's key, value and headers into its number. A record that differs from the one
@@ -61,15 +65,19 @@ pub(crate) fn decode_record(record: &ByteReader<'_>) -> Result<Message, DecodeEr
     let mut reader = record.clone();
     let key = reader.nullable_varint_bytes()?;
     let value = reader.nullable_varint_bytes()?;
+    // A tombstone has no value, so its number is in a header.
     let mut number = value;
     for _ in 0..reader.varint()? {
-        reader.nullable_varint_bytes()?;
+        let _header_name = reader.nullable_varint_bytes()?;
         number = number.or(reader.nullable_varint_bytes()?);
     }
+
     let text =
         |bytes: Option<&[u8]>| bytes.map(|bytes| String::from_utf8_lossy(bytes).into_owned());
     let number = text(number).and_then(|number| number.trim_end().parse().ok());
-    let is_unmodified = |number: &u64| encode_record(ByteWriter::default(), *number).0 == record.0;
+    let is_unmodified = |number: &u64| {
+        encode_record(ByteWriter::default(), *number).into_bytes() == record.remaining()
+    };
     let verified = number.filter(is_unmodified).map(Message::Value);
     Ok(verified.unwrap_or_else(|| {
         let description = serde_json::json!({ "key": text(key), "value": text(value) });
@@ -82,7 +90,7 @@ mod tests {
     use super::*;
 
     fn encode_test_record(number: u64) -> Vec<u8> {
-        encode_record(ByteWriter::default(), number).0
+        encode_record(ByteWriter::default(), number).into_bytes()
     }
 
     #[test]
@@ -105,7 +113,7 @@ mod tests {
 
     #[test]
     fn record_without_key_is_reported_verbatim() {
-        let record = ByteWriter::default().varint(-1).varint_bytes(b"1").varint(0).0;
+        let record = ByteWriter::default().varint(-1).varint_bytes(b"1").varint(0).into_bytes();
         let expected = r#"{"key":null,"value":"1"}"#;
         assert_eq!(decode_record(&ByteReader(&record)).unwrap(), Message::Foreign(expected.into()));
     }

@@ -17,6 +17,12 @@ const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// The timeout for connecting and for each write.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The shortest read timeout. A socket rejects a timeout of zero.
+const MIN_READ_TIMEOUT: Duration = Duration::from_millis(1);
+
+/// The size of the length that precedes each frame.
+const LENGTH_BYTES: usize = size_of::<i32>();
+
 /// The maximum size of one read.
 const READ_BUFFER_BYTES: usize = 64 << 10;
 
@@ -32,6 +38,12 @@ pub(crate) enum RequestError {
 impl From<io::Error> for RequestError {
     fn from(error: io::Error) -> Self {
         Self::Connection(error)
+    }
+}
+
+impl From<DecodeError> for RequestError {
+    fn from(DecodeError(text): DecodeError) -> Self {
+        Self::Malformed(text)
     }
 }
 
@@ -65,12 +77,12 @@ impl Connection {
         let correlation_id = self.next_correlation_id;
         self.next_correlation_id = correlation_id.wrapping_add(1);
         let header = ByteWriter::default()
-            .i16(request.api_key)
-            .i16(request.version)
+            .i16(request.api.key)
+            .i16(request.api.version)
             .i32(correlation_id)
             .string(CLIENT_ID);
-        let frame = ByteWriter::default().bytes(&[&header.0[..], &request.body].concat());
-        self.stream.write_all(&frame.0)?;
+        let frame = ByteWriter::default().bytes(&header.raw(&request.body).into_bytes());
+        self.stream.write_all(&frame.into_bytes())?;
         Ok(correlation_id)
     }
 
@@ -84,12 +96,12 @@ impl Connection {
         loop {
             if let Some(response) = self.take_frame()? {
                 let mut reader = ByteReader(&response);
-                let id = reader.i32().map_err(|DecodeError(text)| RequestError::Malformed(text))?;
+                let id = reader.i32()?;
                 if id != correlation_id {
                     let text = format!("correlation ID is {id}, expected {correlation_id}");
                     return Err(RequestError::Malformed(text));
                 }
-                return Ok(Some(reader.0.to_vec()));
+                return Ok(Some(reader.remaining().to_vec()));
             }
             let remaining = deadline.saturating_duration_since(Instant::now());
             if remaining.is_zero() || !self.read_more(remaining)? {
@@ -103,17 +115,17 @@ impl Connection {
         let length = usize::try_from(length).ok().filter(|length| *length <= MAX_RESPONSE_BYTES);
         let length =
             length.ok_or_else(|| RequestError::Malformed("invalid response length".into()))?;
-        if self.buffer.len() < 4 + length {
+        if self.buffer.len() < LENGTH_BYTES + length {
             return Ok(None);
         }
-        let rest = self.buffer.split_off(4 + length);
+        let rest = self.buffer.split_off(LENGTH_BYTES + length);
         let response = std::mem::replace(&mut self.buffer, rest);
-        Ok(Some(response[4..].to_vec()))
+        Ok(Some(response[LENGTH_BYTES..].to_vec()))
     }
 
     /// Reads more bytes into the buffer. Returns `false` on timeout.
     fn read_more(&mut self, timeout: Duration) -> io::Result<bool> {
-        self.stream.set_read_timeout(Some(timeout.max(Duration::from_millis(1))))?;
+        self.stream.set_read_timeout(Some(timeout.max(MIN_READ_TIMEOUT)))?;
         let mut chunk = vec![0; READ_BUFFER_BYTES];
         match self.stream.read(&mut chunk) {
             Ok(0) => {
@@ -138,13 +150,10 @@ impl Connection {
         timeout: Duration,
     ) -> Result<A, RequestError> {
         let correlation_id = self.send(request)?;
-        let response =
-            self.receive(correlation_id, Instant::now() + timeout)?.ok_or_else(|| {
-                io::Error::new(
-                    ErrorKind::TimedOut,
-                    format!("timed out after {} s", timeout.as_secs()),
-                )
-            })?;
+        let Some(response) = self.receive(correlation_id, Instant::now() + timeout)? else {
+            let text = format!("timed out after {} s", timeout.as_secs());
+            return Err(io::Error::new(ErrorKind::TimedOut, text).into());
+        };
         decode_response(request, &response)
     }
 }
@@ -152,9 +161,9 @@ impl Connection {
 /// Decodes a response body, rejecting trailing bytes.
 pub(crate) fn decode_response<A>(request: &Request<A>, response: &[u8]) -> Result<A, RequestError> {
     let mut reader = ByteReader(response);
-    let decoded = (request.decode)(&mut reader).and_then(|response| match reader.0.len() {
-        0 => Ok(response),
-        trailing => Err(DecodeError(format!("response has {trailing} trailing bytes"))),
-    });
-    decoded.map_err(|DecodeError(text)| RequestError::Malformed(text))
+    let decoded = (request.decode)(&mut reader)?;
+    match reader.remaining().len() {
+        0 => Ok(decoded),
+        trailing => Err(RequestError::Malformed(format!("response has {trailing} trailing bytes"))),
+    }
 }

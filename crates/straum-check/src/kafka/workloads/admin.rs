@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
-use super::topic_creation::admin_timeout_ms;
+use super::topic_creation::ADMIN_TIMEOUT;
 use crate::history::{
     Action, AdminRequest, INVALID_PARTITIONS, METADATA_LAG, Outcome, TOPIC_ALREADY_EXISTS,
     UNKNOWN_TOPIC_OR_PARTITION,
@@ -18,8 +18,8 @@ use crate::history::{
 use crate::kafka::client::{Client, RESPONSE_TIMEOUT, to_operation_error};
 use crate::kafka::state::{OperationContext, SharedRunState};
 use crate::kafka::wire::connection::RequestError;
-use crate::kafka::wire::errors::{ErrorCode, UNKNOWN_TOPIC_ID};
-use crate::kafka::wire::requests::{self, topics};
+use crate::kafka::wire::errors::{ErrorCode, UNKNOWN_SERVER_ERROR, UNKNOWN_TOPIC_ID};
+use crate::kafka::wire::requests::topics;
 
 /// The number of topics under test at a time.
 pub(crate) const CONCURRENT_TOPICS: usize = 4;
@@ -31,8 +31,11 @@ const REQUESTS_PER_CLIENT: usize = 8;
 /// The maximum delay between a client's requests.
 const MAX_THINK_TIME_MS: u64 = 250;
 
-/// The maximum number of attempts to probe a topic. Each that fails can leave a write with an `info`
-/// outcome, and too many of those make the linearizability search give up.
+/// The maximum delay before a round, which keeps the concurrent rounds out of step.
+const MAX_ROUND_DELAY: Duration = Duration::from_secs(2);
+
+/// The maximum number of attempts to probe a topic. Each failed attempt can leave a write with an
+/// `info` outcome, and too many such writes make the linearizability search give up.
 const MAX_PROBES: usize = 4;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -41,11 +44,14 @@ const MAX_PARTITIONS: i32 = 6;
 /// The configs that clients alter. Each accepts any large number.
 const CONFIGS: [&str; 3] = ["retention.ms", "segment.ms", "flush.ms"];
 
+/// The lowest value that a config is set to. It is too high to have any effect during a run.
+const MIN_CONFIG_VALUE: u64 = 1_000_000_000;
+
 /// Runs rounds until the workload ends.
 pub(crate) fn run_rounds(run: &SharedRunState, seed: u64) {
     let mut rng = Rng::with_seed(seed);
     while !run.is_workload_over() {
-        run.sleep_unless_workload_over(Duration::from_secs(2).mul_f64(rng.f64()));
+        run.sleep_unless_workload_over(MAX_ROUND_DELAY.mul_f64(rng.f64()));
         let topic = &format!("{}-admin-{}", run.topics.prefix, run.next_message_value());
         // Races within one broker differ from races between brokers, so test both.
         let broker = rng.bool().then(|| run.next_broker_address());
@@ -71,23 +77,16 @@ struct AdminClient<'r> {
 
 impl<'r> AdminClient<'r> {
     fn new(run: &'r SharedRunState, topic: &'r str, rng: Rng) -> Self {
-        Self {
-            run,
-            topic,
-            broker: None,
-            caller: OperationContext {
-                process: run.next_process_number(),
-                ..OperationContext::default()
-            },
-            rng,
-        }
+        Self { run, topic, broker: None, caller: run.new_caller(), rng }
     }
 
     /// Sends random requests. Stops at the first `info` outcome, because each one doubles the
     /// search space.
     fn send_random_requests(&mut self) {
         for step in 0..REQUESTS_PER_CLIENT {
-            let request = match if step == 0 { 0 } else { self.rng.u32(..16) } {
+            // The ranges are the weights of the requests. Each client begins by creating the topic.
+            let choice = if step == 0 { 0 } else { self.rng.u32(..16) };
+            let request = match choice {
                 0..2 => AdminRequest::CreateTopic { partitions: self.rng.i32(1..=2) },
                 2 => AdminRequest::DeleteTopic,
                 3..6 => self.random_create_partitions(),
@@ -116,7 +115,9 @@ impl<'r> AdminClient<'r> {
                 AdminRequest::DescribeConfigs { configs: [].into() },
                 self.random_create_partitions(),
             ];
-            if self.run.is_workload_over() || probe.into_iter().all(|it| self.send_and_record(it)) {
+            if self.run.is_workload_over()
+                || probe.into_iter().all(|request| self.send_and_record(request))
+            {
                 break;
             }
             self.run.sleep_unless_workload_over(RETRY_PAUSE);
@@ -139,7 +140,7 @@ impl<'r> AdminClient<'r> {
         let name = CONFIGS[self.rng.usize(..CONFIGS.len())].into();
         AdminRequest::SetConfig {
             name,
-            value: (1_000_000_000 + self.run.next_message_value()).to_string(),
+            value: (MIN_CONFIG_VALUE + self.run.next_message_value()).to_string(),
         }
     }
 
@@ -163,26 +164,23 @@ impl<'r> AdminClient<'r> {
 
     /// Sends a request and returns its error code. For a read, stores the result in `request`.
     fn call(&self, request: &mut AdminRequest) -> Result<ErrorCode, RequestError> {
-        let mut client = Client::for_broker(
-            self.run,
-            self.broker.unwrap_or_else(|| self.run.next_broker_address()),
-        );
+        let broker = self.broker.unwrap_or_else(|| self.run.next_broker_address());
+        let mut client = Client::for_broker(self.run, broker);
         let topic = self.topic;
-        let timeout_ms = admin_timeout_ms();
         match request {
             AdminRequest::CreateTopic { partitions } => {
-                let shape = (*partitions, self.run.replication_factor());
-                let create = requests::create_topics(&[topic.into()], shape, &[], timeout_ms);
-                Ok(client.call(&create, RESPONSE_TIMEOUT)?.first().map_or(-1, |(_, code)| *code))
+                let shape = self.run.topic_shape(*partitions);
+                let create = topics::create_topics(&[topic.into()], shape, &[], ADMIN_TIMEOUT);
+                let created = client.call(&create, RESPONSE_TIMEOUT)?;
+                Ok(created.first().map_or(UNKNOWN_SERVER_ERROR, |topic| topic.code))
             }
-            AdminRequest::CreatePartitions { count } => {
-                client.call(&topics::create_partitions(topic, *count, timeout_ms), RESPONSE_TIMEOUT)
-            }
+            AdminRequest::CreatePartitions { count } => client
+                .call(&topics::create_partitions(topic, *count, ADMIN_TIMEOUT), RESPONSE_TIMEOUT),
             AdminRequest::SetConfig { name, value } => {
                 client.call(&topics::set_config(topic, name, value), RESPONSE_TIMEOUT)
             }
             AdminRequest::DeleteTopic => {
-                client.call(&topics::delete_topic(topic, timeout_ms), RESPONSE_TIMEOUT)
+                client.call(&topics::delete_topic(topic, ADMIN_TIMEOUT), RESPONSE_TIMEOUT)
             }
             AdminRequest::Metadata { partitions } => {
                 let metadata = client.call(&topics::metadata(topic), RESPONSE_TIMEOUT)?;
@@ -191,11 +189,10 @@ impl<'r> AdminClient<'r> {
                 Ok(if metadata.partitions > 0 { 0 } else { metadata.code })
             }
             AdminRequest::DescribeConfigs { configs } => {
-                let code;
-                (code, *configs) =
-                    client.call(&topics::describe_configs(topic), RESPONSE_TIMEOUT)?;
-                configs.retain(|name, _| CONFIGS.contains(&&**name));
-                Ok(code)
+                let response = client.call(&topics::describe_configs(topic), RESPONSE_TIMEOUT)?;
+                *configs = response.overrides;
+                configs.retain(|name, _| CONFIGS.contains(&name.as_str()));
+                Ok(response.code)
             }
         }
     }
@@ -207,6 +204,7 @@ mod tests {
     use std::net::TcpListener;
 
     use super::*;
+    use crate::kafka::state::BrokerAddresses;
     use crate::kafka::state::topics::TopicLayout;
     use crate::kafka::wire::codec::ByteWriter;
 
@@ -215,7 +213,10 @@ mod tests {
     fn topic_is_not_deleted_while_brokers_only_serve_cached_metadata() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let run = SharedRunState::new(vec![(address, address)], TopicLayout::default());
+        let run = SharedRunState::new(
+            vec![BrokerAddresses::without_proxy(address)],
+            TopicLayout::default(),
+        );
         let api_key = |frame: [u8; 6]| i16::from_be_bytes([frame[4], frame[5]]);
         let mut writes = Vec::new();
         thread::scope(|scope| {
@@ -224,17 +225,18 @@ mod tests {
                 let (mut stream, _) = listener.accept().unwrap();
                 let mut frame = [0; 6];
                 stream.read_exact(&mut frame).unwrap();
-                if api_key(frame) != topics::metadata("t").api_key {
+                if api_key(frame) != topics::metadata("t").api.key {
                     writes.push(api_key(frame));
                     continue;
                 }
                 let header = ByteWriter::default().i32(0).i32(0).i32(0).string("cluster").i32(0);
                 let response = header.i32(1).i16(0).string("t").i8(0).i32(0);
-                stream.write_all(&ByteWriter::default().bytes(&response.0).0).unwrap();
+                let framed = ByteWriter::default().bytes(&response.into_bytes());
+                stream.write_all(&framed.into_bytes()).unwrap();
                 stream.read_to_end(&mut Vec::new()).unwrap();
             }
             run.end_workload();
         });
-        assert!(!writes.contains(&topics::delete_topic("t", 0).api_key), "{writes:?}");
+        assert!(!writes.contains(&topics::delete_topic("t", ADMIN_TIMEOUT).api.key), "{writes:?}");
     }
 }

@@ -37,11 +37,7 @@ const MAX_EMPTY_POLLS_AFTER_FAILOVER: usize = 100;
 pub(crate) fn consume(run: &SharedRunState, read_committed: bool, seed: u64) {
     let mut rng = Rng::with_seed(seed);
     let mut client = Client::new(run);
-    let caller = OperationContext {
-        process: run.next_process_number(),
-        read_committed,
-        ..OperationContext::default()
-    };
+    let caller = OperationContext { read_committed, ..run.new_caller() };
     let keys = run.topics.all_keys();
     let mut positions: Vec<(KeyId, Offset)> = keys.iter().map(|key| (*key, 0)).collect();
     while !run.is_workload_over() {
@@ -65,21 +61,18 @@ pub(crate) fn consume(run: &SharedRunState, read_committed: bool, seed: u64) {
 pub(crate) fn consume_compacted(run: &SharedRunState, seed: u64) {
     let mut rng = Rng::with_seed(seed);
     let mut client = Client::new(run);
-    let caller =
-        OperationContext { process: run.next_process_number(), ..OperationContext::default() };
+    let caller = run.new_caller();
     let keys: Vec<_> =
         run.topics.all_keys().into_iter().filter(|key| run.topics.is_compacted(*key)).collect();
     while let Some(key) = rng.choice(&keys).filter(|_| !run.is_workload_over()) {
         let end = run.known_end_offset(*key);
         let mut count = 1;
-        let mut position = [(*key, 0)];
-        while position[0].1 < end {
-            let polled = client.poll(caller, &position);
-            if polled.next_offsets.is_empty() {
-                break;
-            }
+        let mut position = 0;
+        while position < end {
+            let polled = client.poll(caller, &[(*key, position)]);
+            let Some(&(_, next_offset)) = polled.next_offsets.first() else { break };
             count += polled.records.iter().map(|(_, records)| records.len()).sum::<usize>();
-            advance_positions(&mut position, &polled);
+            position = next_offset;
         }
         thread::sleep(DELAY_PER_RECORD * u32::try_from(count).unwrap_or(u32::MAX));
     }
@@ -89,11 +82,7 @@ pub(crate) fn consume_compacted(run: &SharedRunState, seed: u64) {
 /// `read_committed`. Returns `false` if the broker stops responding first.
 pub(crate) fn run_final_polls(run: &SharedRunState) -> bool {
     run.set_deadline_in(RECOVERY_TIMEOUT);
-    let caller = OperationContext {
-        process: run.next_process_number(),
-        is_final: true,
-        ..OperationContext::default()
-    };
+    let caller = OperationContext { is_final: true, ..run.new_caller() };
     let ends = Client::new(run).list_end_offsets(caller, &run.surviving_log_keys());
     let committed_caller =
         OperationContext { process: run.next_process_number(), read_committed: true, ..caller };
@@ -112,11 +101,13 @@ fn consume_to_end(
     let may_wait_for_abort = caller.read_committed && !run.state().history.faults.is_empty();
     let max_empty_polls =
         if may_wait_for_abort { MAX_EMPTY_POLLS_AFTER_FAILOVER } else { MAX_EMPTY_POLLS };
+
     let mut empty_polls = 0;
     while empty_polls < max_empty_polls {
         if run.is_past_deadline() {
             return false;
         }
+
         for (key, end) in &mut ends {
             *end = run.known_end_offset(*key).max(*end);
         }
@@ -128,6 +119,7 @@ fn consume_to_end(
         if lagging.is_empty() {
             break;
         }
+
         let polled = client.poll(caller, &lagging);
         if polled.next_offsets.is_empty() {
             empty_polls += 1;
@@ -136,8 +128,9 @@ fn consume_to_end(
             run.set_deadline_in(RECOVERY_TIMEOUT);
         }
         advance_positions(&mut positions, &polled);
-        let first = usize::from(positions.len() > 1);
-        positions.rotate_left(first);
+        if positions.len() > 1 {
+            positions.rotate_left(1); // so that no log is starved
+        }
     }
     true
 }

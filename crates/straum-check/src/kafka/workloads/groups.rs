@@ -7,9 +7,11 @@ use crate::kafka::client::Client;
 use crate::kafka::state::{SESSION_TIMEOUT, SharedRunState};
 use crate::kafka::wire::requests::consumer_groups;
 
-/// The maximum total number of members across all groups. It never reduces a group below two
-/// members.
+/// The maximum total number of members across all groups.
 const MAX_MEMBERS: usize = 60;
+
+/// The size below which [`MAX_MEMBERS`] does not reduce a group, because a rebalance needs two.
+const MIN_LIMITED_GROUP_SIZE: usize = 2;
 
 /// A consumer group. Group *n* consumes topic *n*.
 #[derive(Clone, Debug)]
@@ -48,5 +50,6 @@ pub(crate) fn plan_groups(run: &SharedRunState) -> Vec<ConsumerGroup> {
 
 /// Returns the number of members per group, given the number of clients of each kind.
 pub(crate) fn members_per_group(clients: usize, groups: u32) -> usize {
-    clients.min((MAX_MEMBERS / groups.max(1) as usize).max(2))
+    let limit = MAX_MEMBERS / groups.max(1) as usize;
+    clients.min(limit.max(MIN_LIMITED_GROUP_SIZE))
 }

@@ -13,22 +13,45 @@ use super::groups::ConsumerGroup;
 use super::rebalance::{GroupProtocol, HEARTBEAT_INTERVAL, MembershipStatus};
 use super::transaction::TransactionalProducer;
 use crate::history::{Action, KeyId, Message, Offset, OperationError, Outcome};
-use crate::kafka::client::{Client, PollResult, RESPONSE_TIMEOUT, outcome_for_code};
+use crate::kafka::client::{Client, PollResult, RESPONSE_TIMEOUT, outcome_for_code, to_error_code};
 use crate::kafka::state::{
     MEMBER_FAULT_DURATION, OperationContext, SESSION_TIMEOUT, SharedRunState, back_off,
 };
-use crate::kafka::wire::errors::{ErrorClass, ErrorCode, classify_error};
-use crate::kafka::wire::requests::{self, error_codes, first_error};
+use crate::kafka::wire::errors::{ErrorClass, classify_error};
+use crate::kafka::wire::requests::{PartitionResults, classic_groups, error_codes, first_error};
 
 /// The mean number of non-empty polls per member fault. The fault is injected before the offset
 /// commit.
 const POLLS_PER_FAULT: u32 = 150;
 
-/// The names of the member faults in the history.
-const MEMBER_FAULTS: [&str; 3] = ["member crash", "member leave", "member pause"];
+/// How long a member without partitions sleeps instead of polling.
+const IDLE_DELAY: Duration = Duration::from_millis(200);
+
+/// How many heartbeat intervals a pause lasts if the member is removed without a session expiry.
+const HEARTBEATS_PER_SHORT_PAUSE: u32 = 3;
 
 /// With a long session timeout, one pause in this many outlasts the session, on average.
 const PAUSES_PER_SESSION_EXPIRY: u32 = 4;
+
+#[derive(Clone, Copy)]
+enum MemberFault {
+    Crash,
+    Leave,
+    Pause,
+}
+
+impl MemberFault {
+    const ALL: [Self; 3] = [Self::Crash, Self::Leave, Self::Pause];
+
+    /// Returns the name used in the history.
+    fn name(self) -> &'static str {
+        match self {
+            Self::Crash => "member crash",
+            Self::Leave => "member leave",
+            Self::Pause => "member pause",
+        }
+    }
+}
 
 pub(crate) struct GroupMember<'r> {
     run: &'r SharedRunState,
@@ -52,11 +75,10 @@ impl<'r> GroupMember<'r> {
         seed: u64,
     ) -> Self {
         let caller = OperationContext {
-            process: run.next_process_number(),
             group: Some(group.number),
             uses_member_epoch: group.uses_consumer_protocol,
             read_committed: producer.is_some(),
-            ..OperationContext::default()
+            ..run.new_caller()
         };
         Self {
             run,
@@ -101,12 +123,11 @@ impl<'r> GroupMember<'r> {
         self.positions.clear();
         loop {
             match self.try_join() {
-                Ok(committed) => {
-                    let keys = committed.iter().map(|(key, _)| *key).collect();
+                Ok(next_offsets) => {
+                    let keys = next_offsets.iter().map(|(key, _)| *key).collect();
                     let start = |(key, next): &(KeyId, Offset)| (*key, (*next).max(0));
-                    self.positions = committed.iter().map(start).collect();
-                    let committed = committed.into_iter().filter(|(_, next)| *next >= 0);
-                    let committed = committed.map(|(key, next)| (key, next - 1)).collect();
+                    self.positions = next_offsets.iter().map(start).collect();
+                    let committed = last_consumed_offsets(next_offsets);
                     let generation = self.operation_context().generation;
                     let positions = self.positions.clone();
                     return run.record_outcome(index, Outcome::Ok, |operation| {
@@ -118,7 +139,7 @@ impl<'r> GroupMember<'r> {
                     return run.record_outcome(index, Outcome::Info(error), |_| ());
                 }
                 Err(error) => {
-                    self.protocol.handle_error(ErrorCode::try_from(error.code).unwrap_or(0));
+                    self.protocol.handle_error(to_error_code(&error));
                     self.coordinator.invalidate_routing(&error);
                     back_off();
                 }
@@ -136,10 +157,7 @@ impl<'r> GroupMember<'r> {
         let require_stable = self.producer.is_some();
         let committed =
             self.protocol.fetch_committed_offsets(&mut self.coordinator, &owned, require_stable)?;
-        let offsets = committed.into_iter();
-        Ok(offsets
-            .filter_map(|(partition, (_, next))| Some((self.run.topics.key_of(&partition)?, next)))
-            .collect())
+        Ok(offsets_by_key(self.run, committed))
     }
 
     /// Continues with a new member ID, as a new process in the history.
@@ -151,34 +169,42 @@ impl<'r> GroupMember<'r> {
     /// Polls once, commits the offsets, and sends a heartbeat if one is due.
     fn poll_and_commit(&mut self) -> MembershipStatus {
         if self.positions.is_empty() {
-            thread::sleep(HEARTBEAT_INTERVAL / 5);
+            thread::sleep(IDLE_DELAY);
         } else {
             let polled = self.client.poll(self.operation_context(), &self.positions);
             advance_positions(&mut self.positions, &polled);
-            let last_offsets: Vec<_> = polled
-                .records
-                .iter()
-                .filter_map(|(key, records)| Some((*key, records.last()?.0)))
-                .collect();
-            if !last_offsets.is_empty() {
-                self.produce_copies(&polled);
-                let should_inject_fault =
-                    !self.run.is_workload_over() && self.rng.u32(..POLLS_PER_FAULT) == 0;
-                if should_inject_fault && self.inject_fault() == MembershipStatus::MustRejoin {
-                    if let Some(producer) = &mut self.producer {
-                        producer.end_transaction(false);
-                    }
-                    return MembershipStatus::MustRejoin;
-                }
-                if self.commit(last_offsets) == MembershipStatus::MustRejoin {
-                    return MembershipStatus::MustRejoin;
-                }
+            if self.process_and_commit(&polled) == MembershipStatus::MustRejoin {
+                return MembershipStatus::MustRejoin;
             }
             if self.producer.is_some() {
                 self.run.state().mark_consumed(&self.positions);
             }
         }
         self.protocol.heartbeat(&mut self.coordinator)
+    }
+
+    /// Processes the polled records, if any, and commits their offsets. A member fault may come in
+    /// between.
+    fn process_and_commit(&mut self, polled: &PollResult) -> MembershipStatus {
+        let last_offsets = polled.records.iter().filter_map(|(key, records)| {
+            let (offset, _) = records.last()?;
+            Some((*key, *offset))
+        });
+        let last_offsets: Vec<_> = last_offsets.collect();
+        if last_offsets.is_empty() {
+            return MembershipStatus::Active;
+        }
+        self.produce_copies(polled);
+
+        let should_inject_fault =
+            !self.run.is_workload_over() && self.rng.u32(..POLLS_PER_FAULT) == 0;
+        if should_inject_fault && self.inject_fault() == MembershipStatus::MustRejoin {
+            if let Some(producer) = &mut self.producer {
+                producer.end_transaction(false);
+            }
+            return MembershipStatus::MustRejoin;
+        }
+        self.commit(last_offsets)
     }
 
     /// Begins a transaction and produces a copy of each polled message. Does nothing in a
@@ -206,46 +232,49 @@ impl<'r> GroupMember<'r> {
     }
 
     fn inject_fault(&mut self) -> MembershipStatus {
-        let kind = self.rng.usize(..MEMBER_FAULTS.len());
-        let description = (MEMBER_FAULTS[kind], format!("in group {}", self.group.number));
-        let fault =
-            self.run.record_fault_start(self.run.now(), description, Some(self.group.number));
-        self.run.record_fault_end_in(fault, MEMBER_FAULT_DURATION);
-        match kind {
-            0 => {
-                // Crash. The coordinator detects the missing heartbeats, unless the session timeout
-                // is too long to wait for.
-                self.run.record_local_operation(self.caller, Action::Crash);
-                self.client = Client::new(self.run);
-                self.coordinator = Client::for_group_coordinator(self.run, &self.group.name);
-                if let Some(producer) = &mut self.producer {
-                    producer.crash(None);
-                }
-                if self.has_long_session() {
-                    thread::sleep(HEARTBEAT_INTERVAL);
-                    self.leave_while_unresponsive();
-                }
-                self.reset_identity();
-                MembershipStatus::MustRejoin
+        let fault = MemberFault::ALL[self.rng.usize(..MemberFault::ALL.len())];
+        let group = self.group.number;
+        let detail = format!("in group {group}");
+        let index = self.run.record_fault_start(self.run.now(), fault.name(), detail, Some(group));
+        self.run.record_fault_end_in(index, MEMBER_FAULT_DURATION);
+        match fault {
+            MemberFault::Crash => self.crash(),
+            MemberFault::Leave => self.leave(),
+            MemberFault::Pause => {
+                self.pause();
+                // The group has rebalanced without this member, which has not noticed.
+                return MembershipStatus::Active;
             }
-            1 => {
-                self.leave();
-                MembershipStatus::MustRejoin
-            }
-            _ => {
-                // Pause. The group rebalances without this member, which does not notice.
-                if !self.has_long_session() {
-                    thread::sleep(Duration::from_nanos(SESSION_TIMEOUT + SESSION_TIMEOUT / 3));
-                } else if self.rng.u32(..PAUSES_PER_SESSION_EXPIRY) == 0 {
-                    self.run.sleep_unless_workload_over(
-                        self.protocol.session_timeout() + self.protocol.session_timeout() / 3,
-                    );
-                } else {
-                    self.leave_while_unresponsive();
-                    thread::sleep(3 * HEARTBEAT_INTERVAL);
-                }
-                MembershipStatus::Active
-            }
+        }
+        MembershipStatus::MustRejoin
+    }
+
+    /// Continues as a new member. The coordinator detects the old member's missing heartbeats,
+    /// unless the session timeout is too long to wait for.
+    fn crash(&mut self) {
+        self.run.record_local_operation(self.caller, Action::Crash);
+        self.client = Client::new(self.run);
+        self.coordinator = Client::for_group_coordinator(self.run, &self.group.name);
+        if let Some(producer) = &mut self.producer {
+            producer.crash(None);
+        }
+        if self.has_long_session() {
+            thread::sleep(HEARTBEAT_INTERVAL);
+            self.leave_while_unresponsive();
+        }
+        self.reset_identity();
+    }
+
+    /// Sleeps until the member has been removed from the group.
+    fn pause(&mut self) {
+        let beyond = |session_timeout: Duration| session_timeout + session_timeout / 3;
+        if !self.has_long_session() {
+            thread::sleep(beyond(SESSION_TIMEOUT));
+        } else if self.rng.u32(..PAUSES_PER_SESSION_EXPIRY) == 0 {
+            self.run.sleep_unless_workload_over(beyond(self.protocol.session_timeout()));
+        } else {
+            self.leave_while_unresponsive();
+            thread::sleep(HEARTBEATS_PER_SHORT_PAUSE * HEARTBEAT_INTERVAL);
         }
     }
 
@@ -257,7 +286,7 @@ impl<'r> GroupMember<'r> {
     }
 
     fn has_long_session(&self) -> bool {
-        self.protocol.session_timeout() > Duration::from_nanos(SESSION_TIMEOUT)
+        self.protocol.session_timeout() > SESSION_TIMEOUT
     }
 
     /// Leaves on behalf of an unresponsive member, so that the group need not wait for a long
@@ -278,10 +307,8 @@ impl<'r> GroupMember<'r> {
                 MembershipStatus::MustRejoin
             };
         }
-        let topics = &self.run.topics;
-        let next = offsets.iter().map(|(key, offset)| (topics.partition(*key), offset + 1));
-        let next: Vec<_> = next.collect();
-        let commit = self.protocol.commit_request(&next);
+
+        let commit = self.protocol.commit_request(&self.run.topics.next_offsets(&offsets));
         let index = self.run.record_invocation(caller, Action::Commit { offsets });
         match self.coordinator.call(&commit, RESPONSE_TIMEOUT) {
             Ok(response) => {
@@ -303,13 +330,27 @@ impl<'r> GroupMember<'r> {
     }
 }
 
+/// Returns the offsets of an `OffsetFetch` response by log. Skips partitions outside the run.
+fn offsets_by_key(
+    run: &SharedRunState,
+    response: PartitionResults<Offset>,
+) -> Vec<(KeyId, Offset)> {
+    let offsets = response
+        .into_iter()
+        .filter_map(|(partition, result)| Some((run.topics.key_of(&partition)?, result.value)));
+    offsets.collect()
+}
+
+/// Converts Kafka's committed offsets, which are the next to consume, to the history's, which are
+/// the last consumed. Skips logs without a committed offset.
+fn last_consumed_offsets(next_offsets: Vec<(KeyId, Offset)>) -> Vec<(KeyId, Offset)> {
+    let committed = next_offsets.into_iter().filter(|(_, next)| *next >= 0);
+    committed.map(|(key, next)| (key, next - 1)).collect()
+}
+
 /// Fetches and records the committed offsets of all groups at the end of a run.
 pub(crate) fn record_final_offsets(run: &SharedRunState, groups: &[ConsumerGroup]) {
-    let caller = OperationContext {
-        process: run.next_process_number(),
-        is_final: true,
-        ..OperationContext::default()
-    };
+    let caller = OperationContext { is_final: true, ..run.new_caller() };
     let groups = groups.iter().map(|group| (run.topics.group_keys(group.number), &group.name));
     let groups: Vec<_> = groups.collect();
     let all_keys: Vec<KeyId> = groups.iter().flat_map(|(keys, _)| keys.clone()).collect();
@@ -319,17 +360,15 @@ pub(crate) fn record_final_offsets(run: &SharedRunState, groups: &[ConsumerGroup
         committed,
         positions: Vec::new(),
     };
+
     let index = run.record_invocation(caller, assign(Vec::new()));
     let mut committed_offsets = Vec::new();
     for (keys, name) in groups {
-        let request = requests::offset_fetch(name, &run.topics.partitions(&keys));
+        let request = classic_groups::offset_fetch(name, &run.topics.partitions(&keys));
         match Client::for_group_coordinator(run, name).call_with_retry(&request, error_codes) {
             Err(error) => return run.record_outcome(index, Outcome::Info(error), |_| ()),
             Ok(response) => {
-                let committed = response.into_iter().filter(|(_, (_, next))| *next >= 0);
-                committed_offsets.extend(committed.filter_map(|(partition, (_, next))| {
-                    Some((run.topics.key_of(&partition)?, next - 1))
-                }));
+                committed_offsets.extend(last_consumed_offsets(offsets_by_key(run, response)))
             }
         }
     }

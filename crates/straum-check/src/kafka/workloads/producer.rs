@@ -15,14 +15,14 @@ use crate::history::{ABANDONED, Action, KeyId, Offset, OperationError, Outcome};
 use crate::kafka::client::{Client, RESPONSE_TIMEOUT, leader_of, to_operation_error};
 use crate::kafka::state::leaders::LeaderCache;
 use crate::kafka::state::{OperationContext, SharedRunState, back_off};
-use crate::kafka::wire::batch::{self, ProducerSequence, unix_time_ms};
+use crate::kafka::wire::batch::{self, ProducerIdAndEpoch, ProducerSequence, unix_time_ms};
 use crate::kafka::wire::compacted::derive_keyed_record;
 use crate::kafka::wire::connection::{Connection, RequestError, decode_response};
 use crate::kafka::wire::errors::{
     DUPLICATE_SEQUENCE_NUMBER, ErrorClass, ErrorCode, NOT_LEADER_OR_FOLLOWER,
     OUT_OF_ORDER_SEQUENCE_NUMBER, classify_error,
 };
-use crate::kafka::wire::requests::{self, Request};
+use crate::kafka::wire::requests::{self, ProduceResponse, Request};
 
 /// `max.in.flight.requests.per.connection`. A broker deduplicates only a producer's last five
 /// batches.
@@ -30,6 +30,9 @@ const MAX_IN_FLIGHT: usize = 5;
 
 /// The maximum number of unacknowledged batches.
 const MAX_PENDING_BATCHES: usize = 50;
+
+/// How far the producer may fall behind its rate. It does not make up for any longer delay.
+const MAX_BACKLOG: Duration = Duration::from_secs(1);
 
 const MAX_MESSAGES_PER_BATCH: usize = 4;
 
@@ -50,7 +53,7 @@ pub(crate) struct IdempotentProducer<'r> {
     /// The leader that `connection` is for, with leader routing. The producer sends to one leader
     /// at a time.
     leader: Option<SocketAddr>,
-    producer_id_and_epoch: Option<(i64, i16)>,
+    producer_id_and_epoch: Option<ProducerIdAndEpoch>,
     /// The next sequence number of each log.
     sequences: HashMap<KeyId, i32>,
     /// The logs limited to one batch in flight. A log is limited until its first acknowledgment,
@@ -58,13 +61,21 @@ pub(crate) struct IdempotentProducer<'r> {
     single_flight_logs: HashSet<KeyId>,
     /// The unacknowledged batches, oldest first.
     batches: VecDeque<PendingBatch>,
-    /// The in-flight requests in send order, as `(correlation ID, send time, first value)`.
-    in_flight: VecDeque<(i32, Instant, u64)>,
+    /// The in-flight requests, in send order. There are at most [`MAX_IN_FLIGHT`].
+    in_flight: VecDeque<InFlightRequest>,
+}
+
+#[derive(Clone, Copy)]
+struct InFlightRequest {
+    correlation_id: i32,
+    sent_at: Instant,
+    /// The value of the batch's first message, which identifies the batch.
+    first_value: u64,
 }
 
 struct PendingBatch {
     key: KeyId,
-    request: Request<(ErrorCode, Offset)>,
+    request: Request<ProduceResponse>,
     first_sequence: i32,
     values: Vec<u64>,
     /// The history index of each message's operation. Empty until the batch is first sent.
@@ -129,11 +140,11 @@ impl<'r> IdempotentProducer<'r> {
                 return self
                     .restart(&OperationError { code: 0, text: "no definite response".into() });
             }
-            let Some((id, epoch)) = self.ensure_producer_id() else {
+            let Some(identity) = self.ensure_producer_id() else {
                 back_off();
                 continue;
             };
-            self.enqueue_due_batches((id, epoch));
+            self.enqueue_due_batches(identity);
             if let Err(error) = self.send_batches().and_then(|()| self.poll_response()) {
                 self.run.record_malformed_response(&error);
                 self.handle_disconnect();
@@ -142,22 +153,18 @@ impl<'r> IdempotentProducer<'r> {
         }
     }
 
-    fn ensure_producer_id(&mut self) -> Option<(i64, i16)> {
+    fn ensure_producer_id(&mut self) -> Option<ProducerIdAndEpoch> {
         if self.producer_id_and_epoch.is_none() {
-            let response =
-                Client::new(self.run).call(&requests::init_producer_id(), RESPONSE_TIMEOUT);
-            if let Ok((0, id, epoch)) = response {
-                self.producer_id_and_epoch = Some((id, epoch));
-            }
+            self.producer_id_and_epoch = Client::new(self.run).init_producer_id();
         }
         self.producer_id_and_epoch
     }
 
     /// Enqueues the batches that are due at the target rate.
-    fn enqueue_due_batches(&mut self, identity: (i64, i16)) {
+    fn enqueue_due_batches(&mut self, identity: ProducerIdAndEpoch) {
         let now = Instant::now();
-        self.next_batch_at =
-            self.next_batch_at.max(now.checked_sub(Duration::from_secs(1)).unwrap_or(now));
+        let earliest = now.checked_sub(MAX_BACKLOG).unwrap_or(now);
+        self.next_batch_at = self.next_batch_at.max(earliest);
         while self.next_batch_at <= now
             && self.batches.len() < MAX_PENDING_BATCHES
             && !self.run.is_workload_over()
@@ -176,7 +183,7 @@ impl<'r> IdempotentProducer<'r> {
 
     fn build_batch(
         &mut self,
-        (producer_id, epoch): (i64, i16),
+        producer: ProducerIdAndEpoch,
         key: KeyId,
         count: usize,
     ) -> PendingBatch {
@@ -184,27 +191,22 @@ impl<'r> IdempotentProducer<'r> {
         let next = self.sequences.entry(key).or_default();
         let first_sequence = *next;
         *next += i32::try_from(count).unwrap_or(0);
-        let sequence = ProducerSequence {
-            producer_id,
-            epoch,
-            base_sequence: first_sequence,
-            is_transactional: false,
-        };
+
+        let sequence =
+            ProducerSequence { producer, base_sequence: first_sequence, is_transactional: false };
         let records =
             batch::encode(sequence, unix_time_ms(), &values, self.run.topics.is_compacted(key));
-        let timeout_ms = i32::try_from(RESPONSE_TIMEOUT.as_millis()).unwrap_or(i32::MAX);
-        let request = requests::produce(&self.run.topics.partition(key), &records, timeout_ms);
-        let operations = Vec::new();
-        let is_in_flight = false;
-        let may_be_appended = false;
+        let request =
+            requests::produce(&self.run.topics.partition(key), &records, RESPONSE_TIMEOUT);
+
         PendingBatch {
             key,
             request,
             first_sequence,
             values,
-            operations,
-            is_in_flight,
-            may_be_appended,
+            operations: Vec::new(),
+            is_in_flight: false,
+            may_be_appended: false,
         }
     }
 
@@ -230,6 +232,8 @@ impl<'r> IdempotentProducer<'r> {
         let keys = self.batches.iter().map(|batch| batch.key);
         let on_other_leaders: HashSet<KeyId> =
             keys.filter(|key| self.leader_of(*key) != self.leader).collect();
+
+        // The single-flight logs that have a batch in flight.
         let mut blocked = HashSet::new();
         for batch in self.batches.iter_mut().filter(|batch| !on_other_leaders.contains(&batch.key))
         {
@@ -250,7 +254,12 @@ impl<'r> IdempotentProducer<'r> {
                 }
                 batch.is_in_flight = true;
                 let correlation_id = connection.send(&batch.request)?;
-                self.in_flight.push_back((correlation_id, Instant::now(), batch.values[0]));
+                self.in_flight.push_back(InFlightRequest {
+                    correlation_id,
+                    sent_at: Instant::now(),
+                    first_value: batch.values[0],
+                });
+                assert!(self.in_flight.len() <= MAX_IN_FLIGHT);
             }
             if is_single_flight {
                 blocked.insert(batch.key);
@@ -261,28 +270,28 @@ impl<'r> IdempotentProducer<'r> {
 
     /// Handles the next response if it arrives within `RECEIVE_TIMEOUT`.
     fn poll_response(&mut self) -> Result<(), RequestError> {
-        let (Some(connection), Some(&(correlation_id, sent_at, first_value))) =
-            (&mut self.connection, self.in_flight.front())
+        let (Some(connection), Some(&oldest)) = (&mut self.connection, self.in_flight.front())
         else {
             thread::sleep(RECEIVE_TIMEOUT);
             return Ok(());
         };
-        let Some(response) =
-            connection.receive(correlation_id, Instant::now() + RECEIVE_TIMEOUT)?
-        else {
-            if sent_at.elapsed() < RESPONSE_TIMEOUT {
+        let deadline = Instant::now() + RECEIVE_TIMEOUT;
+        let Some(response) = connection.receive(oldest.correlation_id, deadline)? else {
+            if oldest.sent_at.elapsed() < RESPONSE_TIMEOUT {
                 return Ok(());
             }
             return Err(RequestError::Connection(std::io::ErrorKind::TimedOut.into()));
         };
-        let Some(index) = self.batches.iter().position(|batch| batch.values[0] == first_value)
-        else {
+
+        let is_answered = |batch: &PendingBatch| batch.values[0] == oldest.first_value;
+        let Some(index) = self.batches.iter().position(is_answered) else {
             return Ok(());
         };
-        let (code, offset) = decode_response(&self.batches[index].request, &response)?;
+        let ProduceResponse { code, base_offset } =
+            decode_response(&self.batches[index].request, &response)?;
         self.in_flight.pop_front();
         self.batches[index].is_in_flight = false;
-        self.handle_response(index, code, offset);
+        self.handle_response(index, code, base_offset);
         Ok(())
     }
 
@@ -294,6 +303,7 @@ impl<'r> IdempotentProducer<'r> {
             let batch = self.batches.remove(index);
             return self.complete_batches(batch, |_| outcome.clone());
         }
+
         let is_oldest = !self.batches.iter().take(index).any(|batch| batch.key == key);
         match classify_error(code) {
             ErrorClass::Success => self.handle_ack(index, offset),

@@ -2,6 +2,7 @@
 //! nemesis.
 
 use std::io;
+use std::ops::Range;
 use std::time::Duration;
 
 use fastrand::Rng;
@@ -10,11 +11,17 @@ use crate::kafka::client::{Client, RESPONSE_TIMEOUT};
 use crate::kafka::fault::{BrokerFaultKind, BrokerFaultStep};
 use crate::kafka::state::SharedRunState;
 use crate::kafka::wire::connection::CLIENT_ID;
-use crate::kafka::wire::requests::topics::alter_client_quotas;
+use crate::kafka::wire::requests::topics::{ByteRates, alter_client_quotas};
 use crate::time::Nanos;
 
 /// How often the removal is repeated, since a delayed request may set the quotas again.
 const REMOVAL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The range of produce quotas, in bytes per second.
+const PRODUCE_RATES: Range<u32> = 500..5_000;
+
+/// The fetch quota as a multiple of the produce quota, because many clients read each record.
+const FETCH_RATE_FACTOR: f64 = 20.0;
 
 /// Fails if the brokers do not let the checker alter its quotas.
 pub(crate) fn require_support(run: &SharedRunState) -> io::Result<()> {
@@ -34,18 +41,21 @@ pub(crate) fn run_rounds(run: &SharedRunState, interval: Nanos, seed: u64) {
         Client::new(run).call_with_retry(&request, |code| vec![*code]).ok();
     };
     while !run.is_workload_over() {
-        let description = (kind.display_name(), BrokerFaultStep::Inject(kind).to_string());
-        let fault = run.record_fault_start(run.now(), description, None);
-        let produce_rate = f64::from(rng.u32(500..5_000));
-        alter(Some((produce_rate, 20.0 * produce_rate)));
+        let detail = BrokerFaultStep::Inject(kind).to_string();
+        let fault = run.record_fault_start(run.now(), kind.display_name(), detail, None);
+        let produce = f64::from(rng.u32(PRODUCE_RATES));
+        alter(Some(ByteRates { produce, fetch: FETCH_RATE_FACTOR * produce }));
         run.state().is_throttled = true;
         run.sleep_unless_workload_over(Duration::from_nanos(rng.u64(..=interval)) * 2);
+
         run.state().is_throttled = false;
         alter(None);
         // Connections stay muted until their clients time out.
         run.sleep_unless_workload_over(RESPONSE_TIMEOUT);
         run.record_fault_end(fault);
-        for _ in 0..=2 * Duration::from_nanos(rng.u64(..=interval)).as_secs() {
+
+        let healthy_seconds = 2 * Duration::from_nanos(rng.u64(..=interval)).as_secs();
+        for _ in 0..=healthy_seconds {
             run.sleep_unless_workload_over(REMOVAL_INTERVAL);
             alter(None);
             if run.is_workload_over() {

@@ -70,8 +70,7 @@ pub(super) fn call_coordinator<A>(
     request: &Request<A>,
     code: impl Fn(&A) -> ErrorCode,
 ) -> Result<A, OperationError> {
-    let response =
-        coordinator.call(request, RESPONSE_TIMEOUT + Duration::from_nanos(SESSION_TIMEOUT))?;
+    let response = coordinator.call(request, RESPONSE_TIMEOUT + SESSION_TIMEOUT)?;
     match code(&response) {
         0 => Ok(response),
         code => Err(to_operation_error(code)),

@@ -10,18 +10,17 @@ use std::time::{Duration, Instant};
 use fastrand::Rng;
 
 use super::consumer::advance_positions;
-use super::topic_creation::admin_timeout_ms;
-use crate::history::{
-    Action, KeyId, Offset, OperationError, Outcome, TOPIC_ALREADY_EXISTS,
-    UNKNOWN_TOPIC_OR_PARTITION,
-};
+use super::topic_creation::{ADMIN_TIMEOUT, topic_exists};
+use crate::history::{Action, KeyId, Offset, OperationError, Outcome, UNKNOWN_TOPIC_OR_PARTITION};
 use crate::kafka::client::{Client, RESPONSE_TIMEOUT, outcome_for_code, to_operation_error};
 use crate::kafka::state::{OperationContext, RecreatedTopicState, SharedRunState, back_off};
-use crate::kafka::wire::batch::{self, ProducerSequence, unix_time_ms};
+use crate::kafka::wire::batch::{self, ProducerIdAndEpoch, ProducerSequence, unix_time_ms};
 use crate::kafka::wire::connection::{Connection, RequestError, decode_response};
 use crate::kafka::wire::errors::{DUPLICATE_SEQUENCE_NUMBER, ErrorCode};
+use crate::kafka::wire::requests::classic_groups::{self, NO_GENERATION};
+use crate::kafka::wire::requests::topics::{self, CreatedTopic};
 use crate::kafka::wire::requests::{
-    self, PartitionResults, Request, error_codes, first_error, topics,
+    self, PartitionResults, ProduceResponse, Request, error_codes, first_error,
 };
 
 /// The maximum lifetime of one incarnation.
@@ -29,8 +28,10 @@ const MAX_LIFETIME: Duration = Duration::from_secs(4);
 
 /// How long the topic usually stays deleted.
 const RECREATE_DELAY: Duration = Duration::from_millis(300);
-/// The delay used one time in four. It is long enough for a broker to be killed and restarted.
+/// The occasional delay that is long enough for a broker to be killed and restarted.
 const LONG_RECREATE_DELAY: Duration = Duration::from_secs(4);
+/// The mean number of deletions per long delay.
+const DELETIONS_PER_LONG_DELAY: u32 = 4;
 
 /// The maximum delay between a client's steps.
 const MAX_THINK_TIME_MS: u64 = 40;
@@ -45,8 +46,7 @@ const STEPS_PER_LIST_OFFSETS: u32 = 10;
 /// Repeatedly creates and deletes the topic. The topic exists when the workload ends.
 pub(crate) fn run_recreate_loop(run: &SharedRunState, seed: u64) {
     let mut rng = Rng::with_seed(seed);
-    let caller =
-        OperationContext { process: run.next_process_number(), ..OperationContext::default() };
+    let caller = run.new_caller();
     for incarnation in 0.. {
         if !create_topic(run, caller, incarnation) {
             return;
@@ -55,7 +55,9 @@ pub(crate) fn run_recreate_loop(run: &SharedRunState, seed: u64) {
         if run.is_workload_over() || !delete_topic(run, caller, incarnation) {
             return;
         }
-        let delay = if rng.u32(..4) == 0 { LONG_RECREATE_DELAY } else { RECREATE_DELAY };
+
+        let is_long = rng.u32(..DELETIONS_PER_LONG_DELAY) == 0;
+        let delay = if is_long { LONG_RECREATE_DELAY } else { RECREATE_DELAY };
         let mut client = Client::for_recreated_topic(run, RecreatedTopicState::Absent);
         repeat_for(run, delay, || {
             client.list_end_offsets(caller, &run.topics.incarnation_keys(incarnation));
@@ -76,18 +78,15 @@ fn repeat_for(run: &SharedRunState, duration: Duration, mut work: impl FnMut()) 
 /// passes first.
 fn create_topic(run: &SharedRunState, caller: OperationContext, incarnation: u32) -> bool {
     let names = [run.topics.recreated.clone()];
-    let shape = (run.topics.partitions, run.replication_factor());
-    let request = requests::create_topics(&names, shape, &[], admin_timeout_ms());
-    let is_created = |created: &Vec<(String, ErrorCode)>| {
-        created.iter().all(|(_, code)| matches!(*code, 0 | TOPIC_ALREADY_EXISTS))
-    };
+    let shape = run.topic_shape(run.topics.partitions);
+    let request = topics::create_topics(&names, shape, &[], ADMIN_TIMEOUT);
+    let is_created = |created: &Vec<CreatedTopic>| created.iter().all(topic_exists);
     if !retry_on_any_broker(run, &request, is_created) || !wait_for_metadata_code(run, 0) {
         return false;
     }
+
     let keys = run.topics.incarnation_keys(incarnation);
-    let names = keys.iter().map(|key| run.topics.partition(*key));
-    let names = names.map(|(topic, partition)| format!("{topic}/{partition}"));
-    run.state().history.keys.extend(names);
+    run.state().history.keys.extend(run.topics.key_names(&keys));
     Client::new(run).list_end_offsets(caller, &keys);
     run.state().recreated_topic = RecreatedTopicState::Present(incarnation);
     true
@@ -101,7 +100,7 @@ fn delete_topic(run: &SharedRunState, caller: OperationContext, incarnation: u32
         caller,
         Action::Delete { keys: run.topics.incarnation_keys(incarnation) },
     );
-    let request = topics::delete_topic(&run.topics.recreated, admin_timeout_ms());
+    let request = topics::delete_topic(&run.topics.recreated, ADMIN_TIMEOUT);
     let is_deleted =
         retry_on_any_broker(run, &request, |code| matches!(*code, 0 | UNKNOWN_TOPIC_OR_PARTITION))
             && wait_for_metadata_code(run, UNKNOWN_TOPIC_OR_PARTITION)
@@ -137,15 +136,16 @@ fn retry_on_any_broker<A>(
     request: &Request<A>,
     is_expected: impl Fn(&A) -> bool,
 ) -> bool {
-    let mut brokers = run.listen_addresses().cycle();
-    brokers.any(|address| {
-        run.is_past_deadline()
-            || call_direct(run, address, request).is_ok_and(|response| is_expected(&response))
-            || {
-                back_off();
-                false
-            }
-    }) && !run.is_past_deadline()
+    for address in run.listen_addresses().cycle() {
+        if run.is_past_deadline() {
+            break;
+        }
+        if call_direct(run, address, request).is_ok_and(|response| is_expected(&response)) {
+            return !run.is_past_deadline();
+        }
+        back_off();
+    }
+    false
 }
 
 fn retry_on_broker<A>(
@@ -193,7 +193,7 @@ pub(crate) struct RecreatedTopicClient<'r> {
     incarnation: Option<u32>,
     client: Client<'r>,
     caller: OperationContext,
-    producer_id_and_epoch: Option<(i64, i16)>,
+    producer_id_and_epoch: Option<ProducerIdAndEpoch>,
     /// The next sequence number of each log.
     sequences: HashMap<KeyId, i32>,
     positions: Vec<(KeyId, Offset)>,
@@ -207,10 +207,7 @@ impl<'r> RecreatedTopicClient<'r> {
             sends_during_deletion,
             incarnation: None,
             client: Client::new(run),
-            caller: OperationContext {
-                process: run.next_process_number(),
-                ..OperationContext::default()
-            },
+            caller: run.new_caller(),
             producer_id_and_epoch: None,
             sequences: HashMap::new(),
             positions: Vec::new(),
@@ -238,13 +235,8 @@ impl<'r> RecreatedTopicClient<'r> {
             self.client =
                 Client::for_recreated_topic(self.run, RecreatedTopicState::Present(incarnation));
             self.sequences.clear();
-            self.positions = self
-                .run
-                .topics
-                .incarnation_keys(incarnation)
-                .into_iter()
-                .map(|key| (key, 0))
-                .collect();
+            let keys = self.run.topics.incarnation_keys(incarnation);
+            self.positions = keys.into_iter().map(|key| (key, 0)).collect();
             self.fetch_committed_offsets();
         }
         if !self.produce_batch() {
@@ -272,27 +264,25 @@ impl<'r> RecreatedTopicClient<'r> {
     /// Produces one batch. Returns `true` if it was acknowledged while the topic was present.
     fn produce_batch(&mut self) -> bool {
         if self.producer_id_and_epoch.is_none() {
-            let response =
-                Client::new(self.run).call(&requests::init_producer_id(), RESPONSE_TIMEOUT);
-            self.producer_id_and_epoch =
-                response.ok().and_then(|(code, id, epoch)| (code == 0).then_some((id, epoch)));
+            self.producer_id_and_epoch = Client::new(self.run).init_producer_id();
         }
-        let (Some((producer_id, epoch)), Some((key, _))) =
+        let (Some(producer), Some((key, _))) =
             (self.producer_id_and_epoch, self.rng.choice(&self.positions).copied())
         else {
             return false;
         };
+
         let values: Vec<u64> = (0..self.rng.usize(1..=MAX_MESSAGES_PER_BATCH))
             .map(|_| self.run.next_message_value())
             .collect();
         let next = self.sequences.entry(key).or_default();
         let base_sequence = *next;
         *next += i32::try_from(values.len()).unwrap_or(0);
-        let sequence =
-            ProducerSequence { producer_id, epoch, base_sequence, is_transactional: false };
+        let sequence = ProducerSequence { producer, base_sequence, is_transactional: false };
         let records = batch::encode(sequence, unix_time_ms(), &values, false);
-        let timeout_ms = i32::try_from(RESPONSE_TIMEOUT.as_millis()).unwrap_or(i32::MAX);
-        let request = requests::produce(&self.run.topics.partition(key), &records, timeout_ms);
+        let request =
+            requests::produce(&self.run.topics.partition(key), &records, RESPONSE_TIMEOUT);
+
         let invoke = |(sequence, &value)| {
             let caller = OperationContext { sequence: Some(sequence), ..self.caller };
             self.run
@@ -300,23 +290,35 @@ impl<'r> RecreatedTopicClient<'r> {
         };
         let operations: Vec<usize> = (base_sequence..).zip(&values).map(invoke).collect();
         self.client.route_to_leader(&self.run.topics.partition(key));
-        let (outcome, offset) = match self.client.call(&request, RESPONSE_TIMEOUT) {
-            Ok((0, offset)) if offset >= 0 => (Outcome::Ok, offset),
+        let response = self.client.call(&request, RESPONSE_TIMEOUT);
+        self.record_sends(operations, response)
+    }
+
+    /// Records the outcome of a batch's sends. Returns `true` if the batch was acknowledged while
+    /// the topic was present.
+    fn record_sends(
+        &self,
+        operations: Vec<usize>,
+        response: Result<ProduceResponse, RequestError>,
+    ) -> bool {
+        let (outcome, base_offset) = match response {
+            Ok(ProduceResponse { code: 0, base_offset }) if base_offset >= 0 => {
+                (Outcome::Ok, base_offset)
+            }
             // The batch is already appended, but the broker returned no offset.
-            Ok((code @ (0 | DUPLICATE_SEQUENCE_NUMBER), _)) => {
+            Ok(ProduceResponse { code: code @ (0 | DUPLICATE_SEQUENCE_NUMBER), .. }) => {
                 (Outcome::Info(to_operation_error(code)), -1)
             }
-            Ok((code, _)) => (outcome_for_code(code), -1),
+            Ok(response) => (outcome_for_code(response.code), -1),
             Err(error) => (Outcome::Info(error.into()), -1),
         };
         let mut is_acknowledged = outcome == Outcome::Ok;
-        for (assigned_offset, operation) in (offset..).zip(operations) {
-            is_acknowledged &=
-                self.client.record_outcome(operation, outcome.clone(), |operation| {
-                    if let Action::Send { offset, .. } = &mut operation.action {
-                        *offset = Some(assigned_offset).filter(|offset| *offset >= 0);
-                    }
-                });
+        for (assigned_offset, index) in (base_offset..).zip(operations) {
+            is_acknowledged &= self.client.record_outcome(index, outcome.clone(), |operation| {
+                if let Action::Send { offset, .. } = &mut operation.action {
+                    *offset = Some(assigned_offset).filter(|offset| *offset >= 0);
+                }
+            });
         }
         is_acknowledged
     }
@@ -338,10 +340,9 @@ impl<'r> RecreatedTopicClient<'r> {
         let offsets = consumed.map(|(key, next)| (key, next - 1)).collect();
         let index = self.run.record_invocation(self.caller, Action::Commit { offsets });
         let group = self.group_id();
-        let request = requests::offset_commit(&group, -1, "", &next);
-        let outcome = match Client::for_group_coordinator(self.run, &group)
-            .call(&request, RESPONSE_TIMEOUT)
-        {
+        let request = classic_groups::offset_commit(&group, NO_GENERATION, "", &next);
+        let mut coordinator = Client::for_group_coordinator(self.run, &group);
+        let outcome = match coordinator.call(&request, RESPONSE_TIMEOUT) {
             Ok(response) => outcome_for_code(first_error(&response)),
             Err(error) => Outcome::Info(error.into()),
         };
@@ -360,17 +361,19 @@ impl<'r> RecreatedTopicClient<'r> {
         };
         let index = self.run.record_invocation(self.caller, assign(Vec::new()));
         let group = self.group_id();
-        let request = requests::offset_fetch(&group, &self.run.topics.partitions(&keys));
+        let request = classic_groups::offset_fetch(&group, &self.run.topics.partitions(&keys));
         let response =
             Client::for_group_coordinator(self.run, &group).call(&request, RESPONSE_TIMEOUT);
         let (outcome, listed) = match response {
             Ok(response) => (outcome_for_code(first_error(&response)), response),
             Err(error) => (Outcome::Info(error.into()), Vec::new()),
         };
-        let key = |partition: i32| keys.get(usize::try_from(partition).ok()?).copied();
-        let committed = listed.into_iter().filter(|(_, (_, next))| *next >= 0);
-        let committed =
-            committed.filter_map(|((_, partition), (_, next))| Some((key(partition)?, next - 1)));
+
+        let committed = listed.into_iter().filter(|(_, next)| next.value >= 0);
+        let committed = committed.filter_map(|(partition, next)| {
+            let key = keys.get(usize::try_from(partition.index).ok()?)?;
+            Some((*key, next.value - 1))
+        });
         let committed = committed.collect();
         self.client
             .record_outcome(index, outcome, |operation| operation.action = assign(committed));

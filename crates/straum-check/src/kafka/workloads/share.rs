@@ -9,12 +9,13 @@ use std::io;
 
 use self::consumer::ShareConsumer;
 use self::group::ShareGroup;
+
 use super::topic_creation::CREATE_TOPICS_TIMEOUT;
 use crate::history::share::ShareAction;
 use crate::history::{Action, KeyId};
 use crate::kafka::client::Client;
 use crate::kafka::state::{OperationContext, RECOVERY_TIMEOUT, SharedRunState};
-use crate::kafka::wire::requests::share;
+use crate::kafka::wire::requests::share::{self, PartitionLag};
 use crate::time::Nanos;
 
 /// Creates and configures the share groups of a run, each with `members` members.
@@ -47,11 +48,11 @@ fn drain(run: &SharedRunState, group: &ShareGroup, caller: OperationContext) -> 
     run.set_deadline_in(RECOVERY_TIMEOUT);
     loop {
         consumer.accept_available();
-        let Ok((_, lags)) = coordinator.call_with_retry(&request, |(codes, _)| codes.clone())
+        let Ok(response) = coordinator.call_with_retry(&request, |response| response.codes.clone())
         else {
             return false;
         };
-        let lags = lag_by_key(run, group, &lags);
+        let lags = lag_by_key(run, group, &response.partitions);
         // Apache Kafka reports no lag for a partition that has never had a record.
         let pending = lags.iter().filter(|(key, _)| run.known_end_offset(*key) > 0);
         let lag = pending.map(|(_, lag)| lag.unsigned_abs()).fold(0, u64::saturating_add);
@@ -66,8 +67,16 @@ fn drain(run: &SharedRunState, group: &ShareGroup, caller: OperationContext) -> 
     }
 }
 
-fn lag_by_key(run: &SharedRunState, group: &ShareGroup, lags: &[(i32, i64)]) -> Vec<(KeyId, i64)> {
-    let lag_of = |partition| lags.iter().find(|(index, _)| *index == partition);
+fn lag_by_key(
+    run: &SharedRunState,
+    group: &ShareGroup,
+    partitions: &[PartitionLag],
+) -> Vec<(KeyId, i64)> {
+    const UNKNOWN_LAG: i64 = -1;
+    let lag_of = |index| {
+        let partition = partitions.iter().find(|partition| partition.index == index);
+        partition.map_or(UNKNOWN_LAG, |partition| partition.lag)
+    };
     let keys = (0..).zip(run.topics.group_keys(group.number));
-    keys.map(|(partition, key)| (key, lag_of(partition).map_or(-1, |(_, lag)| *lag))).collect()
+    keys.map(|(index, key)| (key, lag_of(index))).collect()
 }

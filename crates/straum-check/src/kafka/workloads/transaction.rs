@@ -10,17 +10,21 @@ use std::{mem, thread};
 use crate::history::{ABANDONED, Action, KeyId, Offset, OperationError, Outcome};
 use crate::kafka::client::{Client, RESPONSE_TIMEOUT};
 use crate::kafka::state::{OperationContext, SharedRunState, back_off};
-use crate::kafka::wire::batch::{self, ProducerSequence, unix_time_ms};
+use crate::kafka::wire::batch::{self, ProducerIdAndEpoch, ProducerSequence, unix_time_ms};
 use crate::kafka::wire::connection::Connection;
-use crate::kafka::wire::errors::ErrorCode;
 use crate::kafka::wire::probe::is_responsive;
 use crate::kafka::wire::requests::transactions::{
-    self, ConsumerGroupMetadata, ProducerIdAndEpoch, TransactionProtocol,
+    self, ConsumerGroupMetadata, TransactionProtocol,
 };
-use crate::kafka::wire::requests::{CoordinatorKey, Request, TopicPartition, first_error};
+use crate::kafka::wire::requests::{
+    CoordinatorKey, ProduceResponse, Request, TopicPartition, first_error,
+};
 
 /// `transaction.timeout.ms`: the time after which the broker aborts an open transaction.
 pub(super) const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// How long a transaction stays open so that the batches of a throttled connection can leak into it.
+const THROTTLED_BATCHES_WAIT: Duration = Duration::from_secs(1);
 
 pub(crate) struct TransactionalProducer<'r> {
     run: &'r SharedRunState,
@@ -50,6 +54,13 @@ struct DelayedEnd<'r> {
     commits: bool,
 }
 
+/// A batch whose sends are recorded as invoked.
+struct InvokedBatch {
+    request: Request<ProduceResponse>,
+    /// The history index of each message's operation.
+    operations: Vec<usize>,
+}
+
 impl<'r> TransactionalProducer<'r> {
     pub(crate) fn new(
         run: &'r SharedRunState,
@@ -64,10 +75,7 @@ impl<'r> TransactionalProducer<'r> {
                 run,
                 CoordinatorKey::Transaction(transactional_id.clone()),
             ),
-            caller: OperationContext {
-                process: run.next_process_number(),
-                ..OperationContext::default()
-            },
+            caller: run.new_caller(),
             transactional_id,
             producer_id_and_epoch: None,
             sequences: HashMap::new(),
@@ -85,11 +93,10 @@ impl<'r> TransactionalProducer<'r> {
     /// Begins a transaction. Returns `false` if the run's deadline passes before a producer ID is
     /// obtained.
     pub(super) fn begin(&mut self) -> bool {
-        let timeout_ms = i32::try_from(TRANSACTION_TIMEOUT.as_millis()).unwrap_or(i32::MAX);
         while self.producer_id_and_epoch.is_none() {
-            let init = transactions::init_producer_id(&self.transactional_id, timeout_ms);
-            match self.coordinator.call_until_definite(&init, |(code, ..)| *code) {
-                Ok((_, producer, epoch)) => self.producer_id_and_epoch = Some((producer, epoch)),
+            let init = transactions::init_producer_id(&self.transactional_id, TRANSACTION_TIMEOUT);
+            match self.coordinator.call_until_definite(&init, |response| response.code) {
+                Ok(response) => self.producer_id_and_epoch = Some(response.producer),
                 Err(_) if self.run.is_past_deadline() => return false,
                 Err(_) => back_off(),
             }
@@ -106,16 +113,15 @@ impl<'r> TransactionalProducer<'r> {
     pub(super) fn send(&mut self, key: KeyId, source_values: &[Option<u64>]) {
         let Some(identity) = self.producer_id_and_epoch.filter(|_| self.can_commit) else { return };
         let partition = self.run.topics.partition(key);
-        let (request, operations) = self.invoke_batch(identity, key, source_values);
+        let InvokedBatch { request, operations } = self.invoke_batch(identity, key, source_values);
         let added = self.add_partition(identity, key);
         self.client.route_to_leader(&partition);
-        let sent =
-            added.and_then(|()| self.client.call_until_definite(&request, |(code, _)| *code));
+        let sent = added
+            .and_then(|()| self.client.call_until_definite(&request, |response| response.code));
         self.can_commit = sent.is_ok();
-        let (outcome, offset) = match sent {
-            Ok((_, offset)) => (Outcome::Ok, Some(offset)),
-            Err(outcome) => (outcome, None),
-        };
+
+        let offset = sent.as_ref().ok().map(|response| response.base_offset);
+        let outcome = sent.err().unwrap_or(Outcome::Ok);
         for (index, operation) in (0..).zip(operations) {
             self.run.record_outcome(operation, outcome.clone(), |operation| {
                 if let Action::Send { offset: assigned_offset, .. } = &mut operation.action {
@@ -128,32 +134,31 @@ impl<'r> TransactionalProducer<'r> {
         }
     }
 
-    /// Builds the next `Produce` request for a log. Returns it with the history index of each
-    /// message.
+    /// Builds the next `Produce` request for a log, and records its invocations.
     fn invoke_batch(
         &mut self,
-        (producer_id, epoch): ProducerIdAndEpoch,
+        producer: ProducerIdAndEpoch,
         key: KeyId,
         source_values: &[Option<u64>],
-    ) -> (Request<(ErrorCode, Offset)>, Vec<usize>) {
+    ) -> InvokedBatch {
         let partition = self.run.topics.partition(key);
         let values: Vec<u64> =
             source_values.iter().map(|_| self.run.next_message_value()).collect();
         let next = self.sequences.entry(key).or_default();
-        let sequence =
-            ProducerSequence { producer_id, epoch, base_sequence: *next, is_transactional: true };
+        let sequence = ProducerSequence { producer, base_sequence: *next, is_transactional: true };
         *next += i32::try_from(values.len()).unwrap_or(0);
         let records = batch::encode(sequence, unix_time_ms(), &values, false);
-        let timeout_ms = i32::try_from(RESPONSE_TIMEOUT.as_millis()).unwrap_or(i32::MAX);
-        let protocol = self.protocol;
+
         let id = &self.transactional_id;
-        let request = transactions::produce(protocol, id, &partition, &records, timeout_ms);
+        let request =
+            transactions::produce(self.protocol, id, &partition, &records, RESPONSE_TIMEOUT);
+
         let invoke = |(&value, &copy_of)| {
             let caller = OperationContext { copy_of, ..self.caller };
             self.run
                 .record_invocation(caller, Action::Send { key, value, offset: None, record: None })
         };
-        (request, values.iter().zip(source_values).map(invoke).collect())
+        InvokedBatch { request, operations: values.iter().zip(source_values).map(invoke).collect() }
     }
 
     /// Adds a log to the transaction, if the protocol requires that.
@@ -177,7 +182,7 @@ impl<'r> TransactionalProducer<'r> {
             && self.begin()
         {
             self.can_commit = self.add_partition(identity, key).is_ok();
-            thread::sleep(TRANSACTION_TIMEOUT / 4);
+            thread::sleep(THROTTLED_BATCHES_WAIT);
             self.end_transaction(true);
         }
         self.producer_id_and_epoch = None; // The next sequence number is unknown.
@@ -192,7 +197,7 @@ impl<'r> TransactionalProducer<'r> {
         let broker = run.listen_address_of(run.next_broker_address());
         let mut connection = Connection::open(broker).ok()?;
         let mut next_batch = || {
-            let (request, operations) = self.invoke_batch(identity, key, &[None]);
+            let InvokedBatch { request, operations } = self.invoke_batch(identity, key, &[None]);
             let reason = OperationError { code: ABANDONED, text: "producer disconnected".into() };
             run.record_outcome(operations[0], Outcome::Info(reason), |_| ());
             request
@@ -212,9 +217,7 @@ impl<'r> TransactionalProducer<'r> {
         offsets: Vec<(KeyId, Offset)>,
     ) {
         let Some(identity) = self.producer_id_and_epoch.filter(|_| self.can_commit) else { return };
-        let topics = &self.run.topics;
-        let next = offsets.iter().map(|(key, offset)| (topics.partition(*key), offset + 1));
-        let next: Vec<_> = next.collect();
+        let next = self.run.topics.next_offsets(&offsets);
         let request = transactions::txn_offset_commit(
             self.protocol,
             &self.transactional_id,
@@ -224,6 +227,7 @@ impl<'r> TransactionalProducer<'r> {
         );
         let caller = OperationContext { transaction: self.caller.transaction, ..caller };
         let index = self.run.record_invocation(caller, Action::Commit { offsets });
+
         let added = if self.protocol == TransactionProtocol::V1 {
             let add_request = transactions::add_offsets_to_txn(
                 &self.transactional_id,
@@ -249,13 +253,11 @@ impl<'r> TransactionalProducer<'r> {
         let index = self.run.record_invocation(self.caller, Action::EndTransaction { commits });
         let request =
             transactions::end_txn(self.protocol, &self.transactional_id, identity, commits);
-        let ended = self.coordinator.call_until_definite(&request, |(code, _)| *code);
+        let ended = self.coordinator.call_until_definite(&request, |response| response.code);
         let succeeded = ended.is_ok() && self.can_commit;
-        let (outcome, next) = match ended {
-            Ok((_, next)) => (Outcome::Ok, next),
-            Err(outcome) => (outcome, None),
-        };
-        self.run.record_outcome(index, outcome, |_| ());
+        let next = ended.as_ref().ok().and_then(|response| response.next_producer);
+        self.run.record_outcome(index, ended.err().unwrap_or(Outcome::Ok), |_| ());
+
         // Reinitialize after any error, so that a delayed request cannot leak into the next
         // transaction.
         self.producer_id_and_epoch = Some(next.unwrap_or(identity)).filter(|_| succeeded);
@@ -306,10 +308,7 @@ impl<'r> TransactionalProducer<'r> {
             OperationContext { process: self.caller.process, ..OperationContext::default() },
             Action::Crash,
         );
-        *self = Self::new(
-            self.run,
-            next_id.unwrap_or_else(|| self.transactional_id.clone()),
-            self.protocol,
-        );
+        let id = next_id.unwrap_or_else(|| self.transactional_id.clone());
+        *self = Self::new(self.run, id, self.protocol);
     }
 }

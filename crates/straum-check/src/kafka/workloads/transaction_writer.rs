@@ -18,8 +18,35 @@ const MAX_MESSAGES_PER_BATCH: usize = 3;
 /// The mean number of transactions per abort.
 const TRANSACTIONS_PER_ABORT: u32 = 4;
 
-/// The mean number of transactions per crash, timeout or fencing.
-const TRANSACTIONS_PER_FAULT: u32 = 20;
+/// How a producer ends a transaction.
+enum Ending {
+    /// The producer crashes, and its restart ends the transaction.
+    Crash,
+    /// The producer crashes and restarts under a new transactional ID, so that only the timeout can
+    /// end the transaction.
+    CrashWithNewId,
+    /// The producer sends `EndTxn` after the transaction has timed out.
+    Late,
+    /// A successor with the same transactional ID fences the producer first.
+    Fenced,
+    /// The first `EndTxn` is delayed, and a retry overtakes it.
+    Retried,
+    Normal,
+}
+
+impl Ending {
+    /// Chooses a crash, timeout or fencing one time in 20, and a retry one time in 4.
+    fn choose(rng: &mut Rng) -> Self {
+        match rng.u32(..80) {
+            0 => Self::Crash,
+            1 => Self::CrashWithNewId,
+            2 => Self::Late,
+            3 => Self::Fenced,
+            4..24 => Self::Retried,
+            _ => Self::Normal,
+        }
+    }
+}
 
 /// Runs transactions until the workload ends, producing `rate` messages per second on average.
 pub(crate) fn run_transactions(
@@ -41,18 +68,17 @@ pub(crate) fn run_transactions(
             producer.abort_while_throttled(keys[rng.usize(..keys.len())]);
             continue;
         }
+
         let count = produce_random_batches(&mut producer, &keys, &mut rng);
         let commits = rng.u32(..TRANSACTIONS_PER_ABORT) > 0;
-        match rng.u32(..4 * TRANSACTIONS_PER_FAULT) {
-            0 => producer.crash(None),
-            // Restart under a new transactional ID, so that only the timeout can end this
-            // transaction.
-            1 => producer.crash(Some(format!("{id}-{number}"))),
-            2 => {
+        match Ending::choose(&mut rng) {
+            Ending::Crash => producer.crash(None),
+            Ending::CrashWithNewId => producer.crash(Some(format!("{id}-{number}"))),
+            Ending::Late => {
                 thread::sleep(TRANSACTION_TIMEOUT + TRANSACTION_TIMEOUT / 2);
                 producer.end_transaction(commits);
             }
-            3 => {
+            Ending::Fenced => {
                 let mut successor = producer.new_successor();
                 if successor.begin() {
                     produce_random_batches(&mut successor, &keys, &mut rng);
@@ -62,14 +88,17 @@ pub(crate) fn run_transactions(
                 }
                 producer = successor;
             }
-            4..24 => {
+            Ending::Retried => {
                 if rng.bool() {
                     producer.reconnect();
                 }
                 producer.end_transaction_on_retry(commits);
             }
-            _ => _ = producer.end_transaction(commits),
+            Ending::Normal => {
+                producer.end_transaction(commits);
+            }
         }
+
         #[expect(clippy::cast_precision_loss, reason = "the message count is small")]
         let delay = Duration::try_from_secs_f64(2.0 * rng.f64() * count as f64 / rate);
         thread::sleep(delay.unwrap_or_default().min(TRANSACTION_TIMEOUT));

@@ -18,22 +18,27 @@ use super::rebalance::GroupProtocol;
 use super::rebalance::classic::ClassicProtocol;
 use super::rebalance::consumer::ConsumerProtocol;
 use crate::history::{Action, Offset, Outcome};
-use crate::kafka::client::{Client, RESPONSE_TIMEOUT, outcome_for_code};
-use crate::kafka::state::{OperationContext, PauseMode, SharedRunState, back_off};
+use crate::kafka::client::{Client, RESPONSE_TIMEOUT, outcome_for_code, to_error_code};
+use crate::kafka::state::{PauseMode, SharedRunState, back_off};
+use crate::kafka::wire::batch::ProducerIdAndEpoch;
 use crate::kafka::wire::connection::Connection;
-use crate::kafka::wire::errors::{ErrorCode, UNKNOWN_MEMBER_ID};
-use crate::kafka::wire::requests::transactions::{self, ProducerIdAndEpoch, TransactionProtocol};
+use crate::kafka::wire::errors::UNKNOWN_MEMBER_ID;
+use crate::kafka::wire::requests::transactions::{self, TransactionProtocol};
 use crate::kafka::wire::requests::{
-    self, CoordinatorKey, PartitionResults, Request, TopicPartition, consumer_groups, first_error,
+    self, CoordinatorKey, FindCoordinatorResponse, PartitionResults, Request, TopicPartition,
+    classic_groups, consumer_groups, first_error,
 };
-use crate::time::{MILLISECOND, Nanos, SECOND};
+use crate::time::{Nanos, SECOND};
 
 /// The offset that zombies commit. No other client commits offsets for their groups.
 const ZOMBIE_OFFSET: Offset = 1;
 
+/// The index of the transactional commit in [`ZombieMember::commits`].
+const TRANSACTIONAL_COMMIT: usize = 1;
+
 /// The session timeout and transaction timeout. Neither may expire during a round, or the commits
 /// would fail for the wrong reason.
-const SESSION_AND_TRANSACTION_TIMEOUT: Nanos = 45 * SECOND;
+const SESSION_AND_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// How long replacing a member may take. Apache Kafka takes 9 s to detect a paused broker.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -61,6 +66,7 @@ const QUEUED_STEPS: usize = 8;
 const LOAD_CLIENTS: usize = 8;
 const LOAD_FETCHES_IN_FLIGHT: usize = 2;
 const LOAD_PARTITIONS_PER_FETCH: usize = 1_000;
+const LOAD_FETCH_WAIT_MS: i32 = 1;
 
 /// Runs rounds until the workload ends. `failover_interval` is `None` if coordinators must not be
 /// paused.
@@ -108,9 +114,10 @@ struct ZombieRound<'r> {
 struct ZombieMember {
     member: Box<dyn GroupProtocol>,
     coordinator: SocketAddr,
-    producer: Option<(TransactionProtocol, ProducerIdAndEpoch)>,
+    /// The producer with an open transaction, if the round has a transaction protocol.
+    producer: Option<ProducerIdAndEpoch>,
     /// An `OffsetCommit` for partition 0 and, if there is a producer, a `TxnOffsetCommit` for
-    /// partition 1.
+    /// partition 1. A commit's index, called its kind, is therefore also its partition.
     commits: Vec<Request<PartitionResults<()>>>,
 }
 
@@ -135,13 +142,13 @@ impl ZombieRound<'_> {
                 group_metadata,
                 &offset(1),
             ));
-            producer = Some((protocol, identity));
+            producer = Some(identity);
         }
         Some(ZombieMember { member, coordinator, producer, commits })
     }
 
-    fn partition(&self, partition: i32) -> TopicPartition {
-        (self.run.topics.empty.clone(), partition)
+    fn partition(&self, index: i32) -> TopicPartition {
+        TopicPartition { topic: self.run.topics.empty.clone(), index }
     }
 
     fn new_member(&self) -> Box<dyn GroupProtocol> {
@@ -164,27 +171,25 @@ impl ZombieRound<'_> {
     fn begin_transaction(&self, protocol: TransactionProtocol) -> Option<ProducerIdAndEpoch> {
         let id = &self.group;
         let mut coordinator = self.transaction_coordinator();
-        let init = transactions::init_producer_id(
-            id,
-            i32::try_from(SESSION_AND_TRANSACTION_TIMEOUT / MILLISECOND).ok()?,
-        );
-        let (_, producer, epoch) =
-            coordinator.call_until_definite(&init, |(code, ..)| *code).ok()?;
+        let init = transactions::init_producer_id(id, SESSION_AND_TRANSACTION_TIMEOUT);
+        let producer =
+            coordinator.call_until_definite(&init, |response| response.code).ok()?.producer;
         if protocol == TransactionProtocol::V1 {
-            let add = transactions::add_offsets_to_txn(id, (producer, epoch), id);
+            let add = transactions::add_offsets_to_txn(id, producer, id);
             coordinator.call_until_definite(&add, |code| *code).ok()?;
         }
-        Some((producer, epoch))
+        Some(producer)
     }
 
     /// Looks up the group coordinator through the next broker. Returns `None` if the lookup fails,
     /// or if that broker or the coordinator is `paused`.
     fn find_coordinator(&self, paused: Option<SocketAddr>) -> Option<SocketAddr> {
         let is_running = |address: &SocketAddr| Some(*address) != paused;
-        let mut client =
-            Client::for_broker(self.run, Some(self.run.next_broker_address()).filter(is_running)?);
+        let broker = Some(self.run.next_broker_address()).filter(is_running)?;
+        let mut client = Client::for_broker(self.run, broker);
         let find = requests::find_coordinator(&CoordinatorKey::Group(self.group.clone()));
-        let (code, host, port) = client.call(&find, RESPONSE_TIMEOUT).ok()?;
+        let FindCoordinatorResponse { code, host, port } =
+            client.call(&find, RESPONSE_TIMEOUT).ok()?;
         let port = u16::try_from(port).ok().filter(|_| code == 0)?;
         Some(self.run.resolve_advertised(&host, port)).filter(is_running)
     }
@@ -202,7 +207,7 @@ impl ZombieRound<'_> {
                     coordinator.call(&zombie.member.leave_request(), RESPONSE_TIMEOUT);
                 if matches!(leave_result, Ok(0 | UNKNOWN_MEMBER_ID)) {
                     let Err(error) = successor.join(&mut coordinator) else { return true };
-                    successor.handle_error(ErrorCode::try_from(error.code).unwrap_or(0));
+                    successor.handle_error(to_error_code(&error));
                 }
             }
             back_off();
@@ -225,25 +230,30 @@ impl ZombieRound<'_> {
         if !self.replace_member(zombie) {
             return;
         }
-        let caller =
-            OperationContext { process: run.next_process_number(), ..OperationContext::default() };
-        let action =
-            |kind, took_effect| Action::ZombieCommit { transactional: kind == 1, took_effect };
+
+        let caller = run.new_caller();
+        let action = |kind, took_effect| Action::ZombieCommit {
+            transactional: kind == TRANSACTIONAL_COMMIT,
+            took_effect,
+        };
         let invoke = |kind| run.record_invocation(caller, action(kind, false));
         let operations: Vec<usize> = (0..zombie.commits.len()).map(invoke).collect();
         let outcomes = self.send_commits(zombie);
-        if let Some((protocol, identity)) = zombie.producer {
+        if let (Some(protocol), Some(identity)) = (self.transaction_protocol, zombie.producer) {
             // The transaction should be empty, in which case `EndTxn` is expected to fail.
             let end = transactions::end_txn(protocol, &self.group, identity, true);
-            let _ = self.transaction_coordinator().call_until_definite(&end, |(code, _)| *code);
+            let _ =
+                self.transaction_coordinator().call_until_definite(&end, |response| response.code);
         }
-        let fetch = requests::offset_fetch(&self.group, &[0, 1].map(|index| self.partition(index)));
+
+        let fetch =
+            classic_groups::offset_fetch(&self.group, &[0, 1].map(|index| self.partition(index)));
         let committed = Client::for_group_coordinator(run, &self.group)
             .call_with_retry(&fetch, requests::error_codes);
         let committed = committed.unwrap_or_default();
         for (kind, (index, outcome)) in operations.into_iter().zip(outcomes).enumerate() {
-            let took_effect = committed.iter().any(|((_, partition), (_, offset))| {
-                usize::try_from(*partition) == Ok(kind) && *offset == ZOMBIE_OFFSET
+            let took_effect = committed.iter().any(|(partition, offset)| {
+                usize::try_from(partition.index) == Ok(kind) && offset.value == ZOMBIE_OFFSET
             });
             run.record_outcome(index, outcome, |operation| {
                 operation.action = action(kind, took_effect);
@@ -257,8 +267,9 @@ impl ZombieRound<'_> {
     fn send_commits(&self, zombie: &ZombieMember) -> Vec<Outcome> {
         let broker = self.run.listen_address_of(zombie.coordinator);
         let commits = &zombie.commits;
-        let (count, load_clients) =
-            if self.is_failover { (MAX_STEPS, LOAD_CLIENTS) } else { (1, 0) };
+        let steps = if self.is_failover { MAX_STEPS } else { 1 };
+        let load_clients = if self.is_failover { LOAD_CLIENTS } else { 0 };
+
         let outcomes = Mutex::new(vec![None; commits.len()]);
         let commit = |kind: usize| {
             let outcome =
@@ -273,15 +284,17 @@ impl ZombieRound<'_> {
         };
         let has_response =
             || outcomes.lock().unwrap_or_else(PoisonError::into_inner)[commits.len() - 1].is_some();
+
         let done = AtomicBool::new(false);
         thread::scope(|scope| {
             for _ in 0..load_clients {
                 scope.spawn(|| self.send_expensive_fetches(broker, &done));
             }
-            for step in (0..count).take_while(|step| *step <= QUEUED_STEPS || !has_response()) {
-                for kind in (0..commits.len())
-                    .filter(|kind| *kind == 1 || step % STEPS_PER_PLAIN_COMMIT == 0)
-                {
+            for step in (0..steps).take_while(|step| *step <= QUEUED_STEPS || !has_response()) {
+                let is_due = |kind: &usize| {
+                    *kind == TRANSACTIONAL_COMMIT || step % STEPS_PER_PLAIN_COMMIT == 0
+                };
+                for kind in (0..commits.len()).filter(is_due) {
                     scope.spawn(move || commit(kind));
                 }
                 if step == QUEUED_STEPS {
@@ -291,12 +304,8 @@ impl ZombieRound<'_> {
             }
             done.store(true, Ordering::Relaxed);
         });
-        outcomes
-            .into_inner()
-            .unwrap_or_else(PoisonError::into_inner)
-            .into_iter()
-            .flatten()
-            .collect()
+        let outcomes = outcomes.into_inner().unwrap_or_else(PoisonError::into_inner);
+        outcomes.into_iter().flatten().collect()
     }
 
     /// Sends expensive fetches until `done` is set. The backlog widens the window in which a
@@ -304,7 +313,8 @@ impl ZombieRound<'_> {
     fn send_expensive_fetches(&self, broker: SocketAddr, done: &AtomicBool) {
         let from = (self.partition(0), 0);
         // A fetch that waits makes the broker check each partition several times per response.
-        let fetch = requests::fetch(&vec![from; LOAD_PARTITIONS_PER_FETCH], false, 1);
+        let fetch =
+            requests::fetch(&vec![from; LOAD_PARTITIONS_PER_FETCH], false, LOAD_FETCH_WAIT_MS);
         let Ok(mut connection) = Connection::open(broker) else { return };
         let mut in_flight = VecDeque::new();
         while !done.load(Ordering::Relaxed) {
@@ -312,12 +322,11 @@ impl ZombieRound<'_> {
             in_flight.push_back(correlation_id);
             if in_flight.len() == LOAD_FETCHES_IN_FLIGHT
                 && let Some(oldest) = in_flight.pop_front()
-                && !matches!(
-                    connection.receive(oldest, Instant::now() + RESPONSE_TIMEOUT),
-                    Ok(Some(_))
-                )
             {
-                return;
+                let response = connection.receive(oldest, Instant::now() + RESPONSE_TIMEOUT);
+                if !matches!(response, Ok(Some(_))) {
+                    return;
+                }
             }
         }
     }

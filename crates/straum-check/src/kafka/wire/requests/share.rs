@@ -4,21 +4,21 @@
 use std::ops::RangeInclusive;
 
 use super::consumer_groups::{
-    HeartbeatResponse, MemberIdentity, NULL, TopicId, read_heartbeat_response, write_member_fields,
+    HeartbeatResponse, MemberIdentity, TopicId, read_heartbeat_response, write_member_fields,
 };
-use super::{Request, build_request};
+use super::{Api, Request, build_request};
 use crate::history::Offset;
 use crate::history::share::AcknowledgeType;
-use crate::kafka::wire::codec::{ByteReader, ByteWriter, DecodeError};
+use crate::kafka::wire::codec::{ByteReader, ByteWriter, COMPACT_NULL, DecodeError};
 use crate::kafka::wire::errors::ErrorCode;
 
-/// The `(API key, version)` pairs that the queue workload requires.
-pub(crate) const REQUIRED_APIS: [(i16, i16); 4] = [HEARTBEAT, FETCH, ACKNOWLEDGE, DESCRIBE_OFFSETS];
+/// The API versions that the queue workload requires.
+pub(crate) const REQUIRED_APIS: [Api; 4] = [HEARTBEAT, FETCH, ACKNOWLEDGE, DESCRIBE_OFFSETS];
 
-const HEARTBEAT: (i16, i16) = (76, 1);
-const FETCH: (i16, i16) = (78, 2);
-const ACKNOWLEDGE: (i16, i16) = (79, 2);
-const DESCRIBE_OFFSETS: (i16, i16) = (90, 1);
+const HEARTBEAT: Api = Api { key: 76, version: 1 };
+const FETCH: Api = Api { key: 78, version: 2 };
+const ACKNOWLEDGE: Api = Api { key: 79, version: 2 };
+const DESCRIBE_OFFSETS: Api = Api { key: 90, version: 1 };
 
 /// The most offsets that one acquired range may span. No fetch asks for nearly as many.
 const MAX_ACQUIRED_OFFSETS: Offset = 100_000;
@@ -28,8 +28,14 @@ pub(crate) struct SessionRequest<'a> {
     /// The group and the member, with the epoch of the share session.
     pub(crate) session: MemberIdentity<'a>,
     pub(crate) topic: TopicId,
-    /// Partition indexes with their acknowledgements, in ascending order of offset.
-    pub(crate) partitions: Vec<(i32, Vec<(Offset, AcknowledgeType)>)>,
+    pub(crate) partitions: Vec<SessionPartition>,
+}
+
+/// A partition in a share session.
+pub(crate) struct SessionPartition {
+    pub(crate) index: i32,
+    /// In ascending order of offset.
+    pub(crate) acknowledgements: Vec<(Offset, AcknowledgeType)>,
 }
 
 /// How much a `ShareFetch` acquires, and how long it waits.
@@ -42,8 +48,11 @@ pub(crate) struct FetchLimits {
     pub(crate) is_record_limit: bool,
 }
 
-/// The top-level error code and the partitions of a `ShareFetch` or `ShareAcknowledge` response.
-pub(crate) type SessionResponse = (ErrorCode, Vec<PartitionResponse>);
+/// The response to `ShareFetch` or `ShareAcknowledge`.
+pub(crate) struct SessionResponse {
+    pub(crate) code: ErrorCode,
+    pub(crate) partitions: Vec<PartitionResponse>,
+}
 
 #[derive(Default)]
 pub(crate) struct PartitionResponse {
@@ -51,33 +60,38 @@ pub(crate) struct PartitionResponse {
     pub(crate) fetch_code: ErrorCode,
     pub(crate) acknowledge_code: ErrorCode,
     pub(crate) batches: Vec<u8>,
-    /// The acquired offsets, with their delivery counts.
-    pub(crate) acquired: Vec<(RangeInclusive<Offset>, i16)>,
+    pub(crate) acquired: Vec<AcquiredRange>,
 }
 
-/// Builds a `ShareGroupHeartbeat` request. Epoch 0 joins the group.
+pub(crate) struct AcquiredRange {
+    pub(crate) offsets: RangeInclusive<Offset>,
+    pub(crate) delivery_count: i16,
+}
+
+/// Builds a `ShareGroupHeartbeat` request.
 pub(crate) fn heartbeat(member: MemberIdentity<'_>, topic: &str) -> Request<HeartbeatResponse> {
-    let body = write_member_fields(member).i8(NULL); // rack ID
+    let body = write_member_fields(member).i8(COMPACT_NULL); // rack ID
     let body = body.compact_array([topic], |writer, topic| writer.compact_bytes(topic.as_bytes()));
     build_request(HEARTBEAT, body.empty_tags(), read_heartbeat_response)
 }
 
 impl SessionRequest<'_> {
-    /// Builds a `ShareFetch` request. One that renews locks must not fetch, and ignores `limits`.
+    /// Builds a `ShareFetch` request. A request that renews locks must not fetch, so it
+    /// ignores `limits`.
     pub(crate) fn fetch(&self, limits: FetchLimits) -> Request<SessionResponse> {
         let limits = if self.renews() { FetchLimits::default() } else { limits };
         let min_bytes = limits.bytes.min(1);
         let batch_size = limits.records;
         let head = write_member_fields(self.session).i32(limits.wait_ms).i32(min_bytes);
         let head = head.i32(limits.bytes).i32(limits.records).i32(batch_size);
-        let body = self.write_acknowledgements(head.i8(limits.is_record_limit.into()));
+        let body = self.write_acknowledgements(head.bool(limits.is_record_limit));
         let body = body.compact_array([], ByteWriter::i8); // forgotten topics
         build_request(FETCH, body.empty_tags(), |reader| read_response(reader, read_fetched))
     }
 
     /// Builds a `ShareAcknowledge` request for the partitions that have acknowledgements.
     pub(crate) fn acknowledge(mut self) -> Request<SessionResponse> {
-        self.partitions.retain(|(_, offsets)| !offsets.is_empty());
+        self.partitions.retain(|partition| !partition.acknowledgements.is_empty());
         let body = self.write_acknowledgements(write_member_fields(self.session));
         build_request(ACKNOWLEDGE, body.empty_tags(), |reader| {
             read_response(reader, read_acknowledged)
@@ -85,28 +99,31 @@ impl SessionRequest<'_> {
     }
 
     fn renews(&self) -> bool {
-        let mut offsets = self.partitions.iter().flat_map(|(_, offsets)| offsets);
+        let mut offsets = self.partitions.iter().flat_map(|partition| &partition.acknowledgements);
         offsets.any(|(_, kind)| *kind == AcknowledgeType::Renew)
     }
 
     fn write_acknowledgements(&self, writer: ByteWriter) -> ByteWriter {
-        writer.i8(self.renews().into()).compact_array([self.topic], |writer, topic| {
-            let writer = writer.raw(&topic);
-            let writer = writer.compact_array(&self.partitions, |writer, (index, offsets)| {
-                let ranges: Vec<_> = offsets.chunk_by(|a, b| a.0 + 1 == b.0).collect();
-                writer.i32(*index).compact_array(ranges, write_range).empty_tags()
-            });
-            writer.empty_tags()
+        writer.bool(self.renews()).compact_array([self.topic], |writer, topic| {
+            writer.raw(&topic).compact_array(&self.partitions, write_partition).empty_tags()
         })
     }
 }
 
+fn write_partition(writer: ByteWriter, partition: &SessionPartition) -> ByteWriter {
+    let acknowledgements = &partition.acknowledgements;
+    debug_assert!(acknowledgements.is_sorted_by_key(|(offset, _)| *offset));
+    let ranges = acknowledgements.chunk_by(|(previous, _), (next, _)| previous + 1 == *next);
+    let ranges: Vec<_> = ranges.collect();
+    writer.i32(partition.index).compact_array(ranges, write_range).empty_tags()
+}
+
 /// Writes acknowledgements of consecutive offsets: one type if all are equal, otherwise one each.
 fn write_range(writer: ByteWriter, range: &[(Offset, AcknowledgeType)]) -> ByteWriter {
-    let first = range[0];
-    let last = range[range.len() - 1];
-    let types = if range.iter().all(|(_, kind)| *kind == first.1) { &range[..1] } else { range };
-    let writer = writer.i64(first.0).i64(last.0);
+    let (first_offset, first_kind) = range[0];
+    let (last_offset, _) = range[range.len() - 1];
+    let types = if range.iter().all(|(_, kind)| *kind == first_kind) { &range[..1] } else { range };
+    let writer = writer.i64(first_offset).i64(last_offset);
     writer.compact_array(types, |writer, (_, kind)| writer.i8(*kind as i8)).empty_tags()
 }
 
@@ -125,7 +142,7 @@ fn read_structs<T>(
 /// Reads an error code and skips the error message.
 fn read_error(reader: &mut ByteReader<'_>) -> Result<ErrorCode, DecodeError> {
     let code = reader.i16()?;
-    reader.compact_bytes()?;
+    let _message = reader.compact_bytes()?;
     Ok(code)
 }
 
@@ -148,7 +165,7 @@ fn read_response(
         reader.compact_bytes().map(|_rack| ())
     })?;
     reader.skip_tags()?;
-    Ok((code, topics.into_iter().flatten().collect()))
+    Ok(SessionResponse { code, partitions: topics.into_iter().flatten().collect() })
 }
 
 fn read_fetched(reader: &mut ByteReader<'_>) -> Result<PartitionResponse, DecodeError> {
@@ -163,7 +180,7 @@ fn read_fetched(reader: &mut ByteReader<'_>) -> Result<PartitionResponse, Decode
         if !(0..MAX_ACQUIRED_OFFSETS).contains(&last.saturating_sub(first)) {
             return Err(DecodeError(format!("invalid acquired range {first} to {last}")));
         }
-        Ok((first..=last, reader.i16()?))
+        Ok(AcquiredRange { offsets: first..=last, delivery_count: reader.i16()? })
     })?;
     Ok(PartitionResponse { index, fetch_code, acknowledge_code, batches, acquired })
 }
@@ -181,8 +198,18 @@ fn skip_current_leader(reader: &mut ByteReader<'_>) -> Result<(), DecodeError> {
     reader.skip_tags()
 }
 
-/// The error codes of a `DescribeShareGroupOffsets` response, and the lag by partition index.
-pub(crate) type LagResponse = (Vec<ErrorCode>, Vec<(i32, i64)>);
+/// The response to `DescribeShareGroupOffsets` for one group and topic.
+pub(crate) struct LagResponse {
+    /// The error codes of the partitions, then that of the group.
+    pub(crate) codes: Vec<ErrorCode>,
+    pub(crate) partitions: Vec<PartitionLag>,
+}
+
+pub(crate) struct PartitionLag {
+    code: ErrorCode,
+    pub(crate) index: i32,
+    pub(crate) lag: i64,
+}
 
 /// Builds a `DescribeShareGroupOffsets` request for the first `partitions` partitions of a topic.
 pub(crate) fn describe_lag(group: &str, topic: &str, partitions: i32) -> Request<LagResponse> {
@@ -196,7 +223,7 @@ pub(crate) fn describe_lag(group: &str, topic: &str, partitions: i32) -> Request
     });
     build_request(DESCRIBE_OFFSETS, body.empty_tags(), |reader| {
         reader.skip_tags()?;
-        reader.i32()?;
+        let _throttle_ms = reader.i32()?;
         let groups = read_structs(reader, read_group_lag)?;
         reader.skip_tags()?;
         groups.into_iter().next().ok_or_else(|| DecodeError("expected one group".into()))
@@ -204,7 +231,7 @@ pub(crate) fn describe_lag(group: &str, topic: &str, partitions: i32) -> Request
 }
 
 fn read_group_lag(reader: &mut ByteReader<'_>) -> Result<LagResponse, DecodeError> {
-    reader.compact_bytes()?;
+    let _group = reader.compact_bytes()?;
     let topics = read_structs(reader, |reader| {
         let _name = reader.compact_bytes()?;
         let _id: TopicId = reader.fixed_bytes()?;
@@ -213,10 +240,11 @@ fn read_group_lag(reader: &mut ByteReader<'_>) -> Result<LagResponse, DecodeErro
             let _start_offset = reader.i64()?;
             let _epoch = reader.i32()?;
             let lag = reader.i64()?;
-            Ok((read_error(reader)?, (index, lag)))
+            Ok(PartitionLag { code: read_error(reader)?, index, lag })
         })
     })?;
-    let (mut codes, lags): LagResponse = topics.into_iter().flatten().unzip();
+    let partitions: Vec<_> = topics.into_iter().flatten().collect();
+    let mut codes: Vec<_> = partitions.iter().map(|partition| partition.code).collect();
     codes.push(read_error(reader)?);
-    Ok((codes, lags))
+    Ok(LagResponse { codes, partitions })
 }

@@ -4,14 +4,32 @@
 //! version 2 (KIP-890), the broker adds them implicitly and bumps the epoch at the end of every
 //! transaction. Version 2 requires flexible request versions, which have tagged fields.
 
+use std::time::Duration;
+
 use super::{
-    PartitionResults, Request, TopicPartition, build_request, read_committed_offset,
-    read_compact_partitions, read_partitions, read_producer_id, write_compact_partitions,
-    write_partitions,
+    ACKS_ALL, Api, InitProducerIdResponse, PartitionResults, ProduceResponse, Request,
+    TopicPartition, build_request, read_commit_response, read_committed_offset,
+    read_compact_partitions, read_error_code, read_partition_code, read_partitions, read_produced,
+    read_producer_id, timeout_ms_of, without_fields, write_committed_offset,
+    write_compact_partitions, write_partitions,
 };
 use crate::history::Offset;
-use crate::kafka::wire::codec::{ByteReader, ByteWriter, DecodeError};
+use crate::kafka::wire::batch::ProducerIdAndEpoch;
+use crate::kafka::wire::codec::{ByteWriter, COMPACT_NULL, DecodeError};
 use crate::kafka::wire::errors::ErrorCode;
+
+const INIT_TRANSACTIONAL_ID: Api = Api { key: 22, version: 1 };
+const ADD_PARTITIONS_TO_TXN: Api = Api { key: 24, version: 2 };
+const ADD_OFFSETS_TO_TXN: Api = Api { key: 25, version: 2 };
+const STABLE_OFFSET_FETCH: Api = Api { key: 9, version: 7 };
+
+// The version of these requests tells the broker which protocol the producer uses.
+const PRODUCE_V1: Api = Api { key: 0, version: 11 };
+const PRODUCE_V2: Api = Api { key: 0, version: 12 };
+const END_TXN_V1: Api = Api { key: 26, version: 2 };
+const END_TXN_V2: Api = Api { key: 26, version: 5 };
+const TXN_OFFSET_COMMIT_V1: Api = Api { key: 28, version: 3 };
+const TXN_OFFSET_COMMIT_V2: Api = Api { key: 28, version: 5 };
 
 /// The version of the transaction protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,30 +38,20 @@ pub(crate) enum TransactionProtocol {
     V2,
 }
 
-/// The highest `(API key, version)` pairs used by transactional offset commits: `TxnOffsetCommit`
-/// and `EndTxn` for protocol version 2.
-pub(crate) const REQUIRED_OFFSET_COMMIT_APIS: [(i16, i16); 2] = [(28, 5), (26, 5)];
+/// The highest API versions that transactional offset commits use.
+pub(crate) const REQUIRED_OFFSET_COMMIT_APIS: [Api; 2] = [TXN_OFFSET_COMMIT_V2, END_TXN_V2];
 
-pub(crate) type ProducerIdAndEpoch = (i64, i16);
-
-/// Builds an `InitProducerId` request for a transactional ID. The response is `(error code,
-/// producer ID, epoch)`.
+/// Builds an `InitProducerId` request for a transactional ID.
 pub(crate) fn init_producer_id(
     transactional_id: &str,
-    timeout_ms: i32,
-) -> Request<(ErrorCode, i64, i16)> {
-    build_request(
-        (22, 1),
-        ByteWriter::default().string(transactional_id).i32(timeout_ms),
-        read_producer_id,
-    )
+    timeout: Duration,
+) -> Request<InitProducerIdResponse> {
+    let body = ByteWriter::default().string(transactional_id).i32(timeout_ms_of(timeout));
+    build_request(INIT_TRANSACTIONAL_ID, body, read_producer_id)
 }
 
-fn write_producer_fields(
-    transactional_id: &str,
-    (producer, epoch): ProducerIdAndEpoch,
-) -> ByteWriter {
-    ByteWriter::default().string(transactional_id).i64(producer).i16(epoch)
+fn write_producer_fields(transactional_id: &str, producer: ProducerIdAndEpoch) -> ByteWriter {
+    ByteWriter::default().string(transactional_id).i64(producer.id).i16(producer.epoch)
 }
 
 /// Builds an `AddPartitionsToTxn` request for one partition (version 1 only).
@@ -57,9 +65,9 @@ pub(crate) fn add_partition_to_txn(
         &[(partition.clone(), ())],
         |writer, ()| writer,
     );
-    build_request((24, 2), body, |reader| {
-        reader.i32()?;
-        read_partitions(reader, |reader| Ok((reader.i16()?, ())))
+    build_request(ADD_PARTITIONS_TO_TXN, body, |reader| {
+        let _throttle_ms = reader.i32()?;
+        read_partitions(reader, read_partition_code)
     })
 }
 
@@ -70,50 +78,43 @@ pub(crate) fn add_offsets_to_txn(
     group: &str,
 ) -> Request<ErrorCode> {
     build_request(
-        (25, 2),
+        ADD_OFFSETS_TO_TXN,
         write_producer_fields(transactional_id, producer).string(group),
         read_error_code,
     )
 }
 
-fn read_error_code(reader: &mut ByteReader<'_>) -> Result<ErrorCode, DecodeError> {
-    reader.i32()?;
-    reader.i16()
-}
-
-/// Builds a transactional `Produce` request for one batch. The response is `(error code, base
-/// offset)`.
+/// Builds a transactional `Produce` request for one batch.
 pub(crate) fn produce(
     protocol: TransactionProtocol,
     transactional_id: &str,
     partition: &TopicPartition,
     batch: &[u8],
-    timeout_ms: i32,
-) -> Request<(ErrorCode, Offset)> {
+    timeout: Duration,
+) -> Request<ProduceResponse> {
     let head = ByteWriter::default()
         .empty_tags()
         .compact_bytes(transactional_id.as_bytes())
-        .i16(-1)
-        .i32(timeout_ms);
+        .i16(ACKS_ALL)
+        .i32(timeout_ms_of(timeout));
     let target = [(partition.clone(), ())];
     let body = write_compact_partitions(head, &target, |writer, ()| {
         writer.compact_bytes(batch).empty_tags()
     });
-    let version = if protocol == TransactionProtocol::V1 { 11 } else { 12 };
-    build_request((0, version), body.empty_tags(), |reader| {
+    let api = if protocol == TransactionProtocol::V1 { PRODUCE_V1 } else { PRODUCE_V2 };
+    build_request(api, body.empty_tags(), |reader| {
         reader.skip_tags()?;
         let produced = read_compact_partitions(reader, |reader| {
-            let produced = (reader.i16()?, reader.i64()?);
-            reader.take(16)?;
-            reader.compact_array(|reader| {
-                reader.i32()?;
-                reader.compact_bytes()?;
+            let produced = read_produced(reader)?;
+            let _record_errors = reader.compact_array(|reader| {
+                let _record_index = reader.i32()?;
+                let _message = reader.compact_bytes()?;
                 reader.skip_tags()
             })?;
-            reader.compact_bytes()?;
+            let _message = reader.compact_bytes()?;
             Ok(produced)
         })?;
-        reader.i32()?;
+        let _throttle_ms = reader.i32()?;
         reader.skip_tags()?;
         match produced[..] {
             [(_, produced)] => Ok(produced),
@@ -122,29 +123,36 @@ pub(crate) fn produce(
     })
 }
 
-/// Builds an `EndTxn` request. The response is an error code and, in version 2, the next producer
-/// ID and epoch.
+pub(crate) struct EndTxnResponse {
+    pub(crate) code: ErrorCode,
+    /// The producer's identity for the next transaction (version 2 only).
+    pub(crate) next_producer: Option<ProducerIdAndEpoch>,
+}
+
+/// Builds an `EndTxn` request.
 pub(crate) fn end_txn(
     protocol: TransactionProtocol,
     transactional_id: &str,
-    (producer, epoch): ProducerIdAndEpoch,
+    producer: ProducerIdAndEpoch,
     commit: bool,
-) -> Request<(ErrorCode, Option<ProducerIdAndEpoch>)> {
+) -> Request<EndTxnResponse> {
     if protocol == TransactionProtocol::V1 {
-        let body = write_producer_fields(transactional_id, (producer, epoch)).i8(commit.into());
-        return build_request((26, 2), body, |reader| Ok((read_error_code(reader)?, None)));
+        let body = write_producer_fields(transactional_id, producer).bool(commit);
+        return build_request(END_TXN_V1, body, |reader| {
+            Ok(EndTxnResponse { code: read_error_code(reader)?, next_producer: None })
+        });
     }
     let body = ByteWriter::default()
         .empty_tags()
         .compact_bytes(transactional_id.as_bytes())
-        .i64(producer)
-        .i16(epoch);
-    build_request((26, 5), body.i8(commit.into()).empty_tags(), |reader| {
+        .i64(producer.id)
+        .i16(producer.epoch);
+    build_request(END_TXN_V2, body.bool(commit).empty_tags(), |reader| {
         reader.skip_tags()?;
         let code = read_error_code(reader)?;
-        let next = (reader.i64()?, reader.i16()?);
+        let next = ProducerIdAndEpoch { id: reader.i64()?, epoch: reader.i16()? };
         reader.skip_tags()?;
-        Ok((code, Some(next)))
+        Ok(EndTxnResponse { code, next_producer: Some(next) })
     })
 }
 
@@ -161,45 +169,45 @@ pub(crate) struct ConsumerGroupMetadata<'a> {
 pub(crate) fn txn_offset_commit(
     protocol: TransactionProtocol,
     transactional_id: &str,
-    (producer, epoch): ProducerIdAndEpoch,
+    producer: ProducerIdAndEpoch,
     group_metadata: ConsumerGroupMetadata<'_>,
     next_offsets: &[(TopicPartition, Offset)],
 ) -> Request<PartitionResults<()>> {
     let head = ByteWriter::default().empty_tags().compact_bytes(transactional_id.as_bytes());
-    let head = head.compact_bytes(group_metadata.group.as_bytes()).i64(producer).i16(epoch);
+    let head =
+        head.compact_bytes(group_metadata.group.as_bytes()).i64(producer.id).i16(producer.epoch);
     let head = head.i32(group_metadata.generation).compact_bytes(group_metadata.member.as_bytes());
-    let with_null_instance_id = head.i8(0);
-    let body = write_compact_partitions(with_null_instance_id, next_offsets, |writer, offset| {
-        writer.i64(*offset).i32(-1).compact_bytes(b"").empty_tags()
+    let head = head.i8(COMPACT_NULL); // instance ID
+    let body = write_compact_partitions(head, next_offsets, |writer, offset| {
+        write_committed_offset(writer, *offset)
     });
-    let version = if protocol == TransactionProtocol::V1 { 3 } else { 5 };
-    build_request((28, version), body.empty_tags(), |reader| {
-        reader.skip_tags()?;
-        reader.i32()?;
-        let codes = read_compact_partitions(reader, |reader| Ok((reader.i16()?, ())))?;
-        reader.skip_tags()?;
-        Ok(codes)
-    })
+    let api = match protocol {
+        TransactionProtocol::V1 => TXN_OFFSET_COMMIT_V1,
+        TransactionProtocol::V2 => TXN_OFFSET_COMMIT_V2,
+    };
+    build_request(api, body.empty_tags(), read_commit_response)
 }
 
 /// Builds an `OffsetFetch` request with `require_stable`, which the broker rejects while a
 /// transactional offset commit is pending.
 pub(crate) fn stable_offset_fetch(
     group: &str,
-    topic_partitions: &[TopicPartition],
+    partitions: &[TopicPartition],
 ) -> Request<PartitionResults<Offset>> {
-    let entries: Vec<_> =
-        topic_partitions.iter().map(|partition| (partition.clone(), ())).collect();
     let head = ByteWriter::default().empty_tags().compact_bytes(group.as_bytes());
-    let body = write_compact_partitions(head, &entries, |writer, ()| writer).i8(1).empty_tags();
-    build_request((9, 7), body, |reader| {
+    let body = write_compact_partitions(head, &without_fields(partitions), |writer, ()| writer);
+    let require_stable = true;
+    build_request(STABLE_OFFSET_FETCH, body.bool(require_stable).empty_tags(), |reader| {
         reader.skip_tags()?;
-        reader.i32()?;
+        let _throttle_ms = reader.i32()?;
         let mut committed = read_compact_partitions(reader, read_committed_offset)?;
         let code = reader.i16()?;
         reader.skip_tags()?;
-        for (_, (partition_code, _)) in committed.iter_mut().filter(|_| code != 0) {
-            *partition_code = code;
+        // An error of the whole group applies to each partition.
+        if code != 0 {
+            for (_, result) in &mut committed {
+                result.code = code;
+            }
         }
         Ok(committed)
     })

@@ -10,11 +10,11 @@ use crate::kafka::state::back_off;
 use crate::kafka::wire::errors::{
     ErrorClass, ErrorCode, MEMBER_ID_REQUIRED, UNKNOWN_MEMBER_ID, classify_error,
 };
-use crate::kafka::wire::requests::transactions::{ConsumerGroupMetadata, stable_offset_fetch};
-use crate::kafka::wire::requests::{
-    self, JoinGroupResponse, PartitionResults, Request, TopicPartition, first_error,
+use crate::kafka::wire::requests::classic_groups::{
+    self, JoinGroupResponse, MemberAssignment, NO_GENERATION,
 };
-use crate::time::{MILLISECOND, Nanos};
+use crate::kafka::wire::requests::transactions::{ConsumerGroupMetadata, stable_offset_fetch};
+use crate::kafka::wire::requests::{PartitionResults, Request, TopicPartition, first_error};
 
 pub(crate) struct ClassicProtocol {
     group: String,
@@ -23,7 +23,7 @@ pub(crate) struct ClassicProtocol {
     /// The member ID assigned by the coordinator, or empty before the first join.
     member_id: String,
     generation: i32,
-    session_timeout: Nanos,
+    session_timeout: Duration,
     last_heartbeat: Instant,
 }
 
@@ -31,16 +31,15 @@ impl ClassicProtocol {
     pub(crate) fn new(
         group: String,
         partitions: Vec<TopicPartition>,
-        session_timeout: Nanos,
+        session_timeout: Duration,
     ) -> Self {
-        let last_heartbeat = Instant::now();
         Self {
             group,
             partitions,
             member_id: String::new(),
-            generation: -1,
+            generation: NO_GENERATION,
             session_timeout,
-            last_heartbeat,
+            last_heartbeat: Instant::now(),
         }
     }
 
@@ -48,20 +47,25 @@ impl ClassicProtocol {
         &self,
         coordinator: &mut Client<'_>,
     ) -> Result<JoinGroupResponse, OperationError> {
-        let topic = self.partitions.first().map(|(topic, _)| topic.clone());
-        let session_ms = i32::try_from(self.session_timeout / MILLISECOND).unwrap_or(i32::MAX);
-        let join = requests::join_group(&self.group, &self.member_id, topic.as_slice(), session_ms);
+        let topic = self.partitions.first().map(|partition| partition.topic.clone());
+
+        let join = classic_groups::join_group(
+            &self.group,
+            &self.member_id,
+            topic.as_slice(),
+            self.session_timeout,
+        );
         call_coordinator(coordinator, &join, |_| 0)
     }
 
     /// Assigns the partitions to the members round-robin.
-    fn assign(&self, joined: &JoinGroupResponse) -> Vec<(String, Vec<TopicPartition>)> {
-        let mut assignments: Vec<_> =
-            joined.members.iter().map(|id| (id.clone(), Vec::new())).collect();
+    fn assign(&self, joined: &JoinGroupResponse) -> Vec<MemberAssignment> {
+        let empty = |id: &String| MemberAssignment { member: id.clone(), partitions: Vec::new() };
+        let mut assignments: Vec<_> = joined.members.iter().map(empty).collect();
         let count = assignments.len().max(1);
         for (index, partition) in self.partitions.iter().enumerate() {
-            if let Some((_, owned)) = assignments.get_mut(index % count) {
-                owned.push(partition.clone());
+            if let Some(assignment) = assignments.get_mut(index % count) {
+                assignment.partitions.push(partition.clone());
             }
         }
         assignments
@@ -91,13 +95,18 @@ impl GroupProtocol for ClassicProtocol {
         }
         self.member_id.clone_from(&joined.member);
         self.generation = joined.generation;
+
         let assignments =
             if joined.leader == joined.member { self.assign(&joined) } else { Vec::new() };
-        let sync =
-            requests::sync_group(&self.group, joined.generation, &self.member_id, &assignments);
-        let (_, owned) = call_coordinator(coordinator, &sync, |(code, _)| *code)?;
+        let sync = classic_groups::sync_group(
+            &self.group,
+            joined.generation,
+            &self.member_id,
+            &assignments,
+        );
+        let synced = call_coordinator(coordinator, &sync, |response| response.code)?;
         self.last_heartbeat = Instant::now();
-        Ok(owned)
+        Ok(synced.assigned)
     }
 
     fn fetch_committed_offsets(
@@ -109,7 +118,7 @@ impl GroupProtocol for ClassicProtocol {
         let request = if require_stable {
             stable_offset_fetch(&self.group, partitions)
         } else {
-            requests::offset_fetch(&self.group, partitions)
+            classic_groups::offset_fetch(&self.group, partitions)
         };
         call_coordinator(coordinator, &request, first_error)
     }
@@ -118,14 +127,14 @@ impl GroupProtocol for ClassicProtocol {
         &self,
         next_offsets: &[(TopicPartition, Offset)],
     ) -> Request<PartitionResults<()>> {
-        requests::offset_commit(&self.group, self.generation, &self.member_id, next_offsets)
+        classic_groups::offset_commit(&self.group, self.generation, &self.member_id, next_offsets)
     }
 
     fn heartbeat(&mut self, coordinator: &mut Client<'_>) -> MembershipStatus {
         if self.last_heartbeat.elapsed() < HEARTBEAT_INTERVAL {
             return MembershipStatus::Active;
         }
-        let heartbeat = requests::heartbeat(&self.group, self.generation, &self.member_id);
+        let heartbeat = classic_groups::heartbeat(&self.group, self.generation, &self.member_id);
         match coordinator.call(&heartbeat, RESPONSE_TIMEOUT) {
             Ok(0) => {
                 self.last_heartbeat = Instant::now();
@@ -136,9 +145,8 @@ impl GroupProtocol for ClassicProtocol {
                 MembershipStatus::MustRejoin
             }
             result => {
-                coordinator.invalidate_routing(
-                    &result.map_or_else(OperationError::from, to_operation_error),
-                );
+                let error = result.map_or_else(OperationError::from, to_operation_error);
+                coordinator.invalidate_routing(&error);
                 back_off();
                 MembershipStatus::Active
             }
@@ -152,7 +160,7 @@ impl GroupProtocol for ClassicProtocol {
     }
 
     fn leave_request(&self) -> Request<ErrorCode> {
-        requests::leave_group(&self.group, &self.member_id)
+        classic_groups::leave_group(&self.group, &self.member_id)
     }
 
     fn reset_member_id(&mut self) {
@@ -160,6 +168,6 @@ impl GroupProtocol for ClassicProtocol {
     }
 
     fn session_timeout(&self) -> Duration {
-        Duration::from_nanos(self.session_timeout)
+        self.session_timeout
     }
 }

@@ -8,20 +8,16 @@ use std::time::{Duration, Instant};
 
 use super::{GroupProtocol, HEARTBEAT_INTERVAL, MembershipStatus, call_coordinator};
 use crate::history::{Offset, OperationError};
-use crate::kafka::client::Client;
+use crate::kafka::client::{Client, to_error_code};
 use crate::kafka::state::{SESSION_TIMEOUT, back_off};
 use crate::kafka::wire::errors::{
     ErrorClass, ErrorCode, FENCED_MEMBER_EPOCH, UNKNOWN_MEMBER_ID, classify_error,
 };
 use crate::kafka::wire::requests::consumer_groups::{
-    self, Assignment, HeartbeatFields, MemberIdentity,
+    self, AssignedTopic, HeartbeatFields, JOIN_EPOCH, MemberIdentity,
 };
 use crate::kafka::wire::requests::transactions::ConsumerGroupMetadata;
 use crate::kafka::wire::requests::{PartitionResults, Request, TopicPartition, first_error};
-use crate::time::MILLISECOND;
-
-/// The member epoch sent to join a group.
-const JOIN_EPOCH: i32 = 0;
 
 /// The broker's default `group.consumer.session.timeout.ms`.
 const BROKER_SESSION_TIMEOUT: Duration = Duration::from_secs(45);
@@ -32,7 +28,7 @@ pub(crate) struct ConsumerProtocol {
     /// The client-generated member ID.
     member_id: String,
     epoch: i32,
-    owned: Assignment,
+    owned: Vec<AssignedTopic>,
     /// Whether the coordinator is known to have received the member's current assignment.
     is_acknowledged: bool,
     last_heartbeat: Instant,
@@ -57,18 +53,24 @@ impl ConsumerProtocol {
 
     /// Sends a heartbeat. Returns `true` if the response changes the assignment.
     fn send_heartbeat(&mut self, coordinator: &mut Client<'_>) -> Result<bool, OperationError> {
-        let rebalance_timeout_ms = i32::try_from(SESSION_TIMEOUT / MILLISECOND).unwrap_or(i32::MAX);
-        let fields =
-            HeartbeatFields { rebalance_timeout_ms, topic: &self.topic, owned: &self.owned };
+        let fields = HeartbeatFields {
+            rebalance_timeout: SESSION_TIMEOUT,
+            topic: &self.topic,
+            owned: &self.owned,
+        };
         let fields = Some(fields).filter(|_| !self.is_acknowledged);
         let heartbeat = consumer_groups::heartbeat(self.member_identity(), fields);
-        self.is_acknowledged = false;
+        self.is_acknowledged = false; // in case the request fails
         let response = call_coordinator(coordinator, &heartbeat, |response| response.code)?;
         self.epoch = response.epoch;
         self.last_heartbeat = Instant::now();
-        let assigned = response.assignment.filter(|assigned| *assigned != self.owned);
-        self.is_acknowledged = assigned.is_none();
-        Ok(assigned.map(|assigned| self.owned = assigned).is_some())
+
+        let Some(assigned) = response.assignment.filter(|assigned| *assigned != self.owned) else {
+            self.is_acknowledged = true;
+            return Ok(false);
+        };
+        self.owned = assigned;
+        Ok(true)
     }
 }
 
@@ -88,8 +90,8 @@ impl GroupProtocol for ConsumerProtocol {
         self.is_acknowledged = false;
         self.send_heartbeat(coordinator)?;
         // The group subscribes to a single topic, so the topic ID can be ignored.
-        let partitions = self.owned.iter().flat_map(|(_, partitions)| partitions);
-        Ok(partitions.map(|partition| (self.topic.clone(), *partition)).collect())
+        let indexes = self.owned.iter().flat_map(|topic| &topic.partitions);
+        Ok(indexes.map(|&index| TopicPartition { topic: self.topic.clone(), index }).collect())
     }
 
     fn fetch_committed_offsets(
@@ -120,7 +122,7 @@ impl GroupProtocol for ConsumerProtocol {
             Ok(false) => MembershipStatus::Active,
             Ok(true) => MembershipStatus::MustRejoin,
             Err(error) => {
-                let code = ErrorCode::try_from(error.code).unwrap_or(0);
+                let code = to_error_code(&error);
                 if code != 0 && classify_error(code) == ErrorClass::Rejected {
                     self.handle_error(code);
                     return MembershipStatus::MustRejoin;

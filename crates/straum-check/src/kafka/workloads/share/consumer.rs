@@ -15,11 +15,11 @@ use crate::kafka::client::{Client, RESPONSE_TIMEOUT, to_operation_error};
 use crate::kafka::state::{OperationContext, SharedRunState, back_off};
 use crate::kafka::wire::batch;
 use crate::kafka::wire::codec::DecodeError;
-use crate::kafka::wire::connection::RequestError;
 use crate::kafka::wire::errors::{ErrorClass, ErrorCode, classify_error};
+use crate::kafka::wire::requests::TopicPartition;
 use crate::kafka::wire::requests::consumer_groups::MemberIdentity;
 use crate::kafka::wire::requests::share::{
-    FetchLimits, PartitionResponse, SessionRequest, SessionResponse,
+    FetchLimits, PartitionResponse, SessionPartition, SessionRequest, SessionResponse,
 };
 
 /// The share session epochs that open and close a session.
@@ -35,6 +35,22 @@ const MAX_THINK_TIME_MS: u64 = 40;
 /// The limits of a fetch during the drain, and the upper bounds of all others.
 const MAX_LIMITS: FetchLimits =
     FetchLimits { wait_ms: 200, bytes: 1 << 20, records: 500, is_record_limit: false };
+
+/// The mean number of fetches per fetch with a limit of one byte.
+const FETCHES_PER_ONE_BYTE_FETCH: u32 = 10;
+
+/// The record limit of a small fetch is at most this.
+const MAX_SMALL_FETCH_RECORDS: i32 = 5;
+
+/// The mean number of a partition's acknowledgement requests per request that may renew locks.
+const REQUESTS_PER_RENEWAL: u32 = 10;
+
+/// The acknowledgements of one partition, which await their response.
+struct PendingAcknowledgements {
+    partition: i32,
+    /// The index of their operation in the history.
+    operation: usize,
+}
 
 pub(crate) struct ShareConsumer<'r> {
     run: &'r SharedRunState,
@@ -100,13 +116,23 @@ impl<'r> ShareConsumer<'r> {
         }
         let limits = FetchLimits {
             wait_ms: self.rng.i32(0..=MAX_LIMITS.wait_ms),
-            bytes: if self.rng.u32(..10) == 0 { 1 } else { MAX_LIMITS.bytes },
-            records: if self.rng.bool() { self.rng.i32(1..=5) } else { MAX_LIMITS.records },
+            bytes: if self.rng.u32(..FETCHES_PER_ONE_BYTE_FETCH) == 0 {
+                1
+            } else {
+                MAX_LIMITS.bytes
+            },
+            records: if self.rng.bool() {
+                self.rng.i32(1..=MAX_SMALL_FETCH_RECORDS)
+            } else {
+                MAX_LIMITS.records
+            },
             is_record_limit: self.rng.bool(),
         };
         if self.epoch == OPEN_EPOCH || self.held.is_empty() {
             return self.send(Some(limits));
         }
+
+        // The ranges are percentages.
         match self.rng.u32(..100) {
             // Stall, so that the next acknowledgements race with the expiry of their locks.
             0..2 => thread::sleep(LOCK_DURATION.mul_f64(0.75 + self.rng.f64())),
@@ -114,11 +140,13 @@ impl<'r> ShareConsumer<'r> {
             2..4 => self.keys.clear(),
             // Reopen the session on the same connection, which keeps its locks.
             4..6 => self.epoch = OPEN_EPOCH,
+            // Close the session, with either kind of request.
             6..9 => {
                 self.epoch = CLOSE_EPOCH;
                 let limits = self.rng.bool().then(FetchLimits::default);
                 self.send(limits);
             }
+            // Acknowledge without fetching.
             9..45 => self.send(None),
             _ => self.send(Some(limits)),
         }
@@ -146,15 +174,17 @@ impl<'r> ShareConsumer<'r> {
             None => request.acknowledge(),
         };
         let response = self.client.call(&request, RESPONSE_TIMEOUT).map_err(OperationError::from);
-        for (partition, operation) in acknowledgements {
+
+        for PendingAcknowledgements { partition, operation } in acknowledgements {
             let outcome = acknowledgement_outcome(&response, partition);
             self.run.record_outcome(operation, outcome, |_| ());
         }
         let (outcome, deliveries) = match response {
-            Ok((0, partitions)) => self.receive(&partitions),
-            Ok((code, _)) => (outcome_for_share_code(code), Vec::new()),
+            Ok(SessionResponse { code: 0, partitions }) => self.receive(&partitions),
+            Ok(response) => (outcome_for_share_code(response.code), Vec::new()),
             Err(error) => (Outcome::Info(error), Vec::new()),
         };
+
         if self.epoch == CLOSE_EPOCH {
             self.keys.clear();
         }
@@ -171,31 +201,32 @@ impl<'r> ShareConsumer<'r> {
 
     /// Decides on the held records and records the invocations. Returns the request, and the
     /// operation of each partition that has acknowledgements.
-    fn begin_acknowledgements(&mut self) -> (SessionRequest<'r>, Vec<(i32, usize)>) {
+    fn begin_acknowledgements(&mut self) -> (SessionRequest<'r>, Vec<PendingAcknowledgements>) {
         let mut partitions = Vec::new();
         let mut operations = Vec::new();
         for key in self.keys.clone() {
-            let (_, partition) = self.run.topics.partition(key);
+            let partition = self.run.topics.partition(key).index;
             let offsets = if self.epoch == OPEN_EPOCH { Vec::new() } else { self.decide(key) };
             if !offsets.is_empty() {
                 let action = ShareAction::Acknowledge { key, offsets: offsets.clone() };
                 let operation = self.run.record_invocation(self.caller, Action::Share(action));
-                operations.push((partition, operation));
+                operations.push(PendingAcknowledgements { partition, operation });
             }
-            partitions.push((partition, offsets));
+            partitions.push(SessionPartition { index: partition, acknowledgements: offsets });
         }
-        let group = &self.group.name;
-        let member = self.member;
-        let session = MemberIdentity { group, member, epoch: self.epoch };
+
+        let session =
+            MemberIdentity { group: &self.group.name, member: self.member, epoch: self.epoch };
         (SessionRequest { session, topic: self.group.topic_id, partitions }, operations)
     }
 
     /// Chooses acknowledgements for the held offsets of a log. The consumer keeps the records that
     /// it renews, and a few that it leaves unacknowledged.
     fn decide(&mut self, key: KeyId) -> Vec<(Offset, AcknowledgeType)> {
-        let may_renew = self.epoch != CLOSE_EPOCH && self.rng.u32(..10) == 0;
+        let may_renew = self.epoch != CLOSE_EPOCH && self.rng.u32(..REQUESTS_PER_RENEWAL) == 0;
         let mut offsets = Vec::new();
         for (offset, message) in self.held.remove(&key).unwrap_or_default() {
+            // The ranges are percentages.
             let kind = match (&message, self.rng.u32(..100)) {
                 (None, _) => Some(AcknowledgeType::Gap),
                 _ if self.caller.is_final => Some(AcknowledgeType::Accept),
@@ -223,9 +254,7 @@ impl<'r> ShareConsumer<'r> {
         for partition in partitions {
             match self.hold(partition) {
                 Ok(delivered) => deliveries.extend(delivered),
-                Err(DecodeError(text)) => {
-                    self.run.record_malformed_response(&RequestError::Malformed(text));
-                }
+                Err(error) => self.run.record_malformed_response(&error.into()),
             }
         }
         let error = partitions.iter().map(|partition| partition.fetch_code).find(|code| *code != 0);
@@ -234,13 +263,15 @@ impl<'r> ShareConsumer<'r> {
     }
 
     fn hold(&mut self, partition: &PartitionResponse) -> Result<Vec<Delivery>, DecodeError> {
-        let key = self.run.topics.key_of(&(self.group.topic.clone(), partition.index));
+        let topic = self.group.topic.clone();
+        let key = self.run.topics.key_of(&TopicPartition { topic, index: partition.index });
         let key = key.ok_or_else(|| DecodeError(format!("no partition {}", partition.index)))?;
         let records = batch::decode(&partition.batches, 0, false, &[])?.records;
         let records: BTreeMap<Offset, Message> = records.into_iter().collect();
         let mut deliveries = Vec::new();
-        for (offsets, count) in partition.acquired.iter().cloned() {
-            for offset in offsets {
+        for range in &partition.acquired {
+            let count = range.delivery_count;
+            for offset in range.offsets.clone() {
                 let message = records.get(&offset).cloned();
                 self.held.entry(key).or_default().insert(offset, message.clone());
                 deliveries.extend(message.map(|message| Delivery { key, offset, count, message }));
@@ -255,11 +286,14 @@ fn acknowledgement_outcome(
     partition: i32,
 ) -> Outcome {
     match response {
-        Ok((0, partitions)) => match partitions.iter().find(|found| found.index == partition) {
+        Ok(SessionResponse { code: 0, partitions }) => match partitions
+            .iter()
+            .find(|found| found.index == partition)
+        {
             Some(found) => outcome_for_share_code(found.acknowledge_code),
             None => Outcome::Info(OperationError { code: 0, text: "not in the response".into() }),
         },
-        Ok((code, _)) => outcome_for_share_code(*code),
+        Ok(response) => outcome_for_share_code(response.code),
         Err(error) => Outcome::Info(error.clone()),
     }
 }

@@ -17,7 +17,8 @@ use crate::kafka::wire::requests::{self, TopicPartition, error_codes};
 pub(super) fn read_all(run: &SharedRunState, group: &ShareGroup, caller: OperationContext) -> bool {
     (0..run.topics.partitions).all(|index| {
         run.set_deadline_in(RECOVERY_TIMEOUT);
-        read_partition(run, &(group.dead_letter_topic.clone(), index), caller).is_some()
+        let partition = TopicPartition { topic: group.dead_letter_topic.clone(), index };
+        read_partition(run, &partition, caller).is_some()
     })
 }
 
@@ -29,18 +30,21 @@ fn read_partition(
     let mut client = Client::new(run);
     client.route_to_leader(partition);
     let request = requests::list_offsets(std::slice::from_ref(partition), false);
-    let (_, (0, end)) = client.call_with_retry(&request, error_codes).ok()?.pop()? else {
+    let (_, listed) = client.call_with_retry(&request, error_codes).ok()?.pop()?;
+    if listed.code != 0 {
         return None;
-    };
+    }
+    let end = listed.value;
+
     let action = |letters| Action::Share(ShareAction::DeadLetters(letters));
     let mut position = 0;
     while position < end && !run.is_past_deadline() {
         let operation = run.record_invocation(caller, action(Vec::new()));
         let request = requests::fetch(&[(partition.clone(), position)], false, 0);
-        let (_, (_, (batches, _))) = client.call_with_retry(&request, error_codes).ok()?.pop()?;
+        let (_, result) = client.call_with_retry(&request, error_codes).ok()?.pop()?;
         let decode = |record: ByteReader<'_>| decode_letter(run, record);
-        let fetched = batch::decode_with(&batches, position, &[], decode)
-            .map_err(|DecodeError(text)| RequestError::Malformed(text))
+        let fetched = batch::decode_with(&result.value.batches, position, &[], decode)
+            .map_err(RequestError::from)
             .inspect_err(|error| run.record_malformed_response(error))
             .ok()?;
         position = fetched.next_offset;
@@ -61,7 +65,11 @@ fn decode_letter(
         let name = record.nullable_varint_bytes()?.unwrap_or_default();
         headers.insert(name, record.nullable_varint_bytes()?.unwrap_or_default());
     }
-    let source = (parse_header(&headers, "topic")?, parse_header(&headers, "partition")?);
+
+    let source = TopicPartition {
+        topic: parse_header(&headers, "topic")?,
+        index: parse_header(&headers, "partition")?,
+    };
     let key = run.topics.key_of(&source);
     let key = key.ok_or_else(|| DecodeError(format!("dead letter from unknown {source:?}")))?;
     let offset = parse_header(&headers, "offset")?;

@@ -7,7 +7,7 @@ use crate::history::share::DELIVERY_LIMIT;
 use crate::kafka::client::{Client, RESPONSE_TIMEOUT, to_operation_error};
 use crate::kafka::state::{OperationContext, SharedRunState, back_off};
 use crate::kafka::wire::errors::{ErrorClass, classify_error, error_name};
-use crate::kafka::wire::requests::consumer_groups::{MemberIdentity, TopicId};
+use crate::kafka::wire::requests::consumer_groups::{JOIN_EPOCH, MemberIdentity, TopicId};
 use crate::kafka::wire::requests::share;
 use crate::kafka::wire::requests::topics;
 use crate::kafka::workloads::topic_creation::{CREATE_TOPICS_TIMEOUT, create_topics_with_configs};
@@ -16,9 +16,6 @@ use crate::kafka::workloads::topic_creation::{CREATE_TOPICS_TIMEOUT, create_topi
 pub(super) const LOCK_DURATION: Duration = Duration::from_secs(1);
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The member epoch sent to join a group.
-const JOIN_EPOCH: i32 = 0;
 
 pub(crate) struct ShareGroup {
     pub(super) number: u32,
@@ -85,8 +82,8 @@ impl ShareGroup {
         Err(io::Error::other(format!("share group {} assigned no partitions", self.name)))
     }
 
-    /// Sends the heartbeats of all members until the workload ends. It has its own thread, so that
-    /// consumers keep fetching while the coordinator is unavailable.
+    /// Sends the heartbeats of all members until the workload ends. This loop has its own thread, so
+    /// that consumers keep fetching while the coordinator is unavailable.
     pub(crate) fn run_heartbeats(&self, run: &SharedRunState) {
         let mut coordinator = Client::for_group_coordinator(run, &self.name);
         let mut epochs = vec![JOIN_EPOCH; self.members.len()];
@@ -108,14 +105,10 @@ impl ShareGroup {
             ErrorClass::Rejected => *epoch = JOIN_EPOCH,
             _ => client.invalidate_routing(&to_operation_error(response.code)),
         }
-        response.assignment?.first().map(|(topic, _)| *topic)
+        response.assignment?.first().map(|topic| topic.id)
     }
 
     pub(super) fn new_caller(&self, run: &SharedRunState) -> OperationContext {
-        OperationContext {
-            process: run.next_process_number(),
-            group: Some(self.number),
-            ..OperationContext::default()
-        }
+        OperationContext { group: Some(self.number), ..run.new_caller() }
     }
 }
