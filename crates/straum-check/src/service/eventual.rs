@@ -125,6 +125,8 @@ impl TimestampedValue {
 
 #[cfg(test)]
 mod tests {
+    use straum_test_scale::scaled;
+
     use super::*;
 
     fn key() -> CanonicalKey {
@@ -160,7 +162,7 @@ mod tests {
 
     #[test]
     fn replicas_converge() {
-        for seed in 0..50 {
+        for seed in 0..u64::from(scaled(50)) {
             let mut store = LastWriteWinsStore::new(seed);
             (0..10).for_each(|value| write(&mut store, value));
             gossip(&mut store);

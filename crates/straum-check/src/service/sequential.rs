@@ -97,6 +97,8 @@ fn is_no_op(written: Option<&JsonValue>, current: Option<&JsonValue>) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use straum_test_scale::scaled;
+
     use super::*;
 
     const WRITER: Address = Address::Node(0);
@@ -135,7 +137,7 @@ mod tests {
 
     #[test]
     fn idle_client_sees_recent_version() {
-        for seed in 0..100 {
+        for seed in 0..u64::from(scaled(100)) {
             let mut store = SequentialStore::new(seed);
             (0..1000).for_each(|value| write(&mut store, WRITER, value));
             assert!(read(&mut store, READER) >= Some(1000 - RETAINED_VERSIONS));

@@ -8,6 +8,7 @@ mod model;
 use proptest::prelude::*;
 use straum_check::checker::{Validity, check};
 use straum_check::history::{Action, History, Message, Offset, Outcome};
+use straum_test_scale::{scaled, scaled_up};
 
 use crate::simulation::finding_names;
 
@@ -101,7 +102,9 @@ fn lost_message(history: &History, baseline: &History, key: u32) -> Option<(Offs
 proptest! {
     #![proptest_config(ProptestConfig {
         failure_persistence: None,
-        cases: 500,
+        cases: scaled(500),
+        // `prop_assume!` rejects a portion of the cases, so its limit must grow with them.
+        max_global_rejects: scaled_up(1_024),
         ..ProptestConfig::default()
     })]
 

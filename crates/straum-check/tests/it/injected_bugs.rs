@@ -6,6 +6,7 @@ use straum_check::fault;
 use straum_check::history::{Operation, Outcome};
 use straum_check::run::Settings;
 use straum_check::time::{MILLISECOND, SECOND};
+use straum_test_scale::scaled;
 
 use crate::faulty_node::bugs::Bug;
 use crate::faulty_node::node::StorageMode;
@@ -39,15 +40,17 @@ const BUGS: &[(&str, &[&str])] = &[
     ("drop-reply=list_committed_offsets", &["never-succeeds"]),
 ];
 
-/// Returns the number of seeds to run against correct nodes. Set `STRAUM_SEEDS=1000` for a longer
-/// run.
+/// The seeds up to this one are known to trigger every bug. A short run with another seed may not.
+const MAX_BUG_SEEDS: u32 = 3;
+
+/// Returns the number of seeds to run against correct nodes.
 fn seed_count() -> usize {
-    std::env::var("STRAUM_SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(48)
+    scaled(48) as usize
 }
 
 #[test]
 fn each_bug_is_reported_as_expected_anomaly() {
-    for seed in 1..=3 {
+    for seed in 1..=u64::from(scaled(3).min(MAX_BUG_SEEDS)) {
         for (bug, expected) in BUGS {
             let verdict =
                 check_recording(&simulate(&default_settings(seed), StorageMode::Memory, &[bug]));
