@@ -56,13 +56,12 @@ pub struct Finding {
     pub meaning: &'static str,
     /// The number of occurrences.
     pub count: u64,
-    /// The earliest occurrences, at most [`MAX_EXAMPLES`]. Later ones are often consequences of
-    /// these.
+    /// The earliest occurrences, at most eight. Later occurrences are often their consequences.
     pub examples: Vec<Anomaly>,
 }
 
 /// Maximum number of examples retained per kind of anomaly.
-pub const MAX_EXAMPLES: usize = 8;
+const MAX_EXAMPLES: usize = 8;
 
 /// One violation of the expected behavior, with its evidence.
 #[derive(Clone, Debug, PartialEq, Serialize)]

@@ -19,13 +19,13 @@ pub enum FaultKind {
     Kill,
     /// Pauses nodes (SIGSTOP) and resumes them (SIGCONT).
     Pause,
-    /// Temporarily applies the same [`ServiceFault`] to all services.
+    /// Makes all services fail in the same way for a while.
     Service,
 }
 
 /// The way in which services fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ServiceFault {
+pub(crate) enum ServiceFault {
     /// Requests are dropped.
     Silent,
     /// Requests are queued and executed when the fault is healed.
@@ -63,7 +63,7 @@ impl FaultKind {
 
 /// A nemesis action that starts or heals a fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum NemesisAction {
+pub(crate) enum NemesisAction {
     /// Partitions the nodes into these groups.
     Partition(Vec<Vec<u32>>),
     /// Heals the partition.
@@ -84,7 +84,7 @@ pub enum NemesisAction {
 
 impl NemesisAction {
     /// Returns the kind of fault that this action starts or heals.
-    pub fn kind(&self) -> FaultKind {
+    pub(crate) fn kind(&self) -> FaultKind {
         match self {
             Self::Partition(_) | Self::Heal => FaultKind::Partition,
             Self::Kill(_) | Self::Restart => FaultKind::Kill,
@@ -94,7 +94,7 @@ impl NemesisAction {
     }
 
     /// Returns whether this action heals a fault.
-    pub fn is_heal(&self) -> bool {
+    pub(crate) fn is_heal(&self) -> bool {
         matches!(self, Self::Heal | Self::Restart | Self::Resume | Self::RestoreServices)
     }
 }
@@ -122,7 +122,7 @@ impl fmt::Display for NemesisAction {
 /// The fault schedule of a run. Each kind alternates between starting and healing, after a delay
 /// that is uniform between 0 and twice the interval.
 #[derive(Debug)]
-pub struct FaultSchedule {
+pub(crate) struct FaultSchedule {
     timetable: FaultTimetable<FaultKind>,
     interval: Nanos,
     node_count: usize,
@@ -131,19 +131,19 @@ pub struct FaultSchedule {
 impl FaultSchedule {
     /// Creates a schedule for these kinds of faults. Partitions are skipped if there is only one
     /// node.
-    pub fn new(kinds: &[FaultKind], interval: Nanos, node_count: usize, seed: u64) -> Self {
+    pub(crate) fn new(kinds: &[FaultKind], interval: Nanos, node_count: usize, seed: u64) -> Self {
         let kinds = kinds.iter().filter(|kind| node_count > 1 || **kind != FaultKind::Partition);
         let kinds = kinds.map(|kind| (*kind as u64, *kind)).collect();
         Self { timetable: FaultTimetable::new(kinds, interval, seed), interval, node_count }
     }
 
     /// Returns the time of the next action.
-    pub fn next_due(&self) -> Option<Nanos> {
+    pub(crate) fn next_due(&self) -> Option<Nanos> {
         self.timetable.next_due()
     }
 
     /// Returns the next action if one is due.
-    pub fn take_due(&mut self, now: Nanos) -> Option<NemesisAction> {
+    pub(crate) fn take_due(&mut self, now: Nanos) -> Option<NemesisAction> {
         let entry = self.timetable.toggle_next_due(now)?;
         entry.schedule_next(self.interval);
         let rng = &mut entry.rng;

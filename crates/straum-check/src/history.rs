@@ -131,12 +131,12 @@ impl Operation {
 
     /// Returns whether the client stopped waiting because it crashed, its node was killed, or the
     /// run ended.
-    pub fn is_abandoned(&self) -> bool {
+    pub(crate) fn is_abandoned(&self) -> bool {
         matches!(&self.outcome, Outcome::Info(error) if error.code == ABANDONED)
     }
 
     /// Returns, for each log this operation wrote or read, the offset after its last message.
-    pub fn message_end_offsets(&self) -> Vec<(KeyId, Offset)> {
+    pub(crate) fn message_end_offsets(&self) -> Vec<(KeyId, Offset)> {
         match &self.action {
             Action::Send { key, offset: Some(offset), .. } => {
                 vec![(*key, offset.saturating_add(1))]
@@ -290,7 +290,7 @@ pub enum AdminRequest {
 
 impl AdminRequest {
     /// Returns whether the request is `Metadata` or `DescribeConfigs`.
-    pub fn is_read(&self) -> bool {
+    pub(crate) fn is_read(&self) -> bool {
         matches!(self, Self::Metadata { .. } | Self::DescribeConfigs { .. })
     }
 }
@@ -319,7 +319,7 @@ pub struct KeyedRecord {
 
 /// The `delete.retention.ms` of compacted topics: how long a tombstone is retained after its first
 /// compaction.
-pub const DELETE_RETENTION: Nanos = 10 * SECOND;
+pub(crate) const DELETE_RETENTION: Nanos = 10 * SECOND;
 
 /// The content of a message that a poll returned.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -384,7 +384,7 @@ pub enum ProtocolRule {
 
 impl ProtocolRule {
     /// Returns the name used in histories and in `docs/checker/anomalies.md`.
-    pub const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::NotJson => "not-json",
             Self::MalformedEnvelope => "malformed-envelope",

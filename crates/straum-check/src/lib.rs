@@ -21,6 +21,6 @@ pub mod measure;
 pub mod network;
 pub mod report;
 pub mod run;
-pub(crate) mod service;
+mod service;
 pub mod time;
-pub(crate) mod workload;
+mod workload;

@@ -88,7 +88,7 @@ pub enum OperationKind {
 
 impl OperationKind {
     /// All kinds, in report order.
-    pub const ALL: [Self; 13] = [
+    pub(crate) const ALL: [Self; 13] = [
         Self::Send,
         Self::Poll,
         Self::Commit,
@@ -105,7 +105,7 @@ impl OperationKind {
     ];
 
     /// Returns the kind of an operation.
-    pub fn from_operation(operation: &Operation) -> Self {
+    pub(crate) fn from_operation(operation: &Operation) -> Self {
         match operation.action {
             Action::Send { .. } => Self::Send,
             Action::Poll { .. } => Self::Poll,
@@ -124,7 +124,7 @@ impl OperationKind {
     }
 
     /// Returns the name used in `results.json`.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Send => "send",
             Self::Poll => "poll",
@@ -215,18 +215,18 @@ pub(crate) fn is_request(operation: &Operation) -> bool {
 }
 
 /// Returns `part / whole`, or `None` if `whole` is 0.
-pub fn ratio(part: u64, whole: u64) -> Option<f64> {
+pub(crate) fn ratio(part: u64, whole: u64) -> Option<f64> {
     (whole > 0).then(|| to_f64(part) / to_f64(whole))
 }
 
 /// Converts a duration to milliseconds for display.
-pub fn to_millis(duration: Nanos) -> f64 {
+pub(crate) fn to_millis(duration: Nanos) -> f64 {
     to_f64(duration) / to_f64(MILLISECOND)
 }
 
 /// Converts a count to `f64` for display.
 #[expect(clippy::cast_precision_loss, reason = "53 bits are enough for statistics")]
-pub fn to_f64(count: u64) -> f64 {
+pub(crate) fn to_f64(count: u64) -> f64 {
     count as f64
 }
 

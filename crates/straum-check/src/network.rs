@@ -6,9 +6,10 @@ mod line;
 mod transport;
 
 pub use latency::LatencyDistribution;
-pub(crate) use line::is_integer;
-pub use line::{body_type, parse_line, write_line};
-pub use transport::{Network, NetworkSettings};
+use line::body_type;
+pub(crate) use line::{is_integer, parse_line, write_line};
+pub(crate) use transport::Network;
+pub use transport::NetworkSettings;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -53,7 +54,7 @@ impl fmt::Display for Address {
 
 impl Address {
     /// Parses an address: `n` or `c` followed by a number without leading zeros, or a service name.
-    pub fn parse(name: &str) -> Option<Self> {
+    pub(crate) fn parse(name: &str) -> Option<Self> {
         match name.as_bytes().first()? {
             b'n' => parse_canonical_number(&name[1..]).map(Self::Node),
             b'c' => parse_canonical_number(&name[1..]).map(Self::Client),
@@ -69,10 +70,10 @@ fn parse_canonical_number(digits: &str) -> Option<u32> {
 
 impl Service {
     /// Every service.
-    pub const ALL: [Self; 4] = [Self::LinKv, Self::SeqKv, Self::LwwKv, Self::LinTso];
+    pub(crate) const ALL: [Self; 4] = [Self::LinKv, Self::SeqKv, Self::LwwKv, Self::LinTso];
 
     /// Returns the name by which nodes address the service.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::LinKv => "lin-kv",
             Self::SeqKv => "seq-kv",

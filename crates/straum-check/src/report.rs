@@ -61,7 +61,7 @@ pub struct FinishedRun<'a> {
 impl FinishedRun<'_> {
     /// Returns the command that repeats the run with the same seed. The seed is inserted before
     /// `--`, because later arguments go to the node.
-    pub fn rerun_command(&self) -> String {
+    fn rerun_command(&self) -> String {
         let (checker_args, node_args) = match self.command.split_once(" -- ") {
             Some((before, after)) => (before, format!(" -- {after}")),
             None => (self.command, String::new()),

@@ -21,10 +21,10 @@ use crate::network::{Envelope, MessageCounts, NetworkSettings, TracedMessage};
 use crate::time::{Nanos, SECOND};
 
 /// Client request timeout, from Maelstrom's `client.clj`.
-pub const REQUEST_TIMEOUT: Nanos = 5 * SECOND;
+pub(crate) const REQUEST_TIMEOUT: Nanos = 5 * SECOND;
 
 /// Time limit for the final polls to catch up, from Maelstrom's `workload/kafka.clj`.
-pub const FINAL_POLLS_TIMEOUT: Nanos = 10 * SECOND;
+const FINAL_POLLS_TIMEOUT: Nanos = 10 * SECOND;
 
 /// The settings of a run.
 #[derive(Clone, Debug)]

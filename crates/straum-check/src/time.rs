@@ -11,7 +11,7 @@ pub const SECOND: Nanos = 1_000 * MILLISECOND;
 
 /// Converts a duration to seconds for display.
 #[expect(clippy::cast_precision_loss, reason = "53 bits are enough for statistics")]
-pub fn to_seconds(duration: Nanos) -> f64 {
+pub(crate) fn to_seconds(duration: Nanos) -> f64 {
     duration as f64 / SECOND as f64
 }
 

@@ -120,7 +120,7 @@ fn invalid_line_error(number: u64, reason: &str) -> io::Error {
 
 impl Action {
     /// Returns the keys in the request and the response, possibly with duplicates.
-    pub fn keys(&self) -> Vec<KeyId> {
+    pub(crate) fn keys(&self) -> Vec<KeyId> {
         let keys_of = |pairs: &[(KeyId, Offset)]| -> Vec<KeyId> {
             pairs.iter().map(|(key, _)| *key).collect()
         };

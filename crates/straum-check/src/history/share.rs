@@ -61,7 +61,7 @@ pub enum AcknowledgeType {
 
 impl ShareAction {
     /// Returns the keys in the request and the response, possibly with duplicates.
-    pub fn keys(&self) -> Vec<KeyId> {
+    pub(crate) fn keys(&self) -> Vec<KeyId> {
         match self {
             Self::Acquire(deliveries) | Self::DeadLetters(deliveries) => {
                 deliveries.iter().map(|delivery| delivery.key).collect()

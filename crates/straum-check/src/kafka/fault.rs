@@ -58,7 +58,7 @@ impl BrokerFaultKind {
     }
 
     /// Returns the name used in the history and the report.
-    pub fn display_name(self) -> &'static str {
+    pub(super) fn display_name(self) -> &'static str {
         match self {
             Self::Kill | Self::Pause | Self::Restart | Self::Quota => self.name(),
             Self::Power => "power cut",
@@ -69,12 +69,12 @@ impl BrokerFaultKind {
     }
 
     /// Returns whether the broker is down during the fault.
-    pub fn takes_broker_down(self) -> bool {
+    pub(super) fn takes_broker_down(self) -> bool {
         matches!(self, Self::Kill | Self::Restart | Self::Power)
     }
 
     /// Returns whether the fault requires a dedicated disk.
-    pub fn needs_disk(self) -> bool {
+    pub(super) fn needs_disk(self) -> bool {
         matches!(self, Self::Power | Self::FullDisk | Self::SlowDisk)
     }
 }
@@ -101,13 +101,13 @@ pub enum BrokerFaultStep {
 
 impl BrokerFaultStep {
     /// Returns the kind of fault that is injected or healed.
-    pub fn kind(self) -> BrokerFaultKind {
+    pub(super) fn kind(self) -> BrokerFaultKind {
         let (Self::Inject(kind) | Self::Heal(kind)) = self;
         kind
     }
 
     /// Returns whether this step heals a fault.
-    pub fn is_heal(self) -> bool {
+    pub(super) fn is_heal(self) -> bool {
         matches!(self, Self::Heal(_))
     }
 }
@@ -135,20 +135,20 @@ impl fmt::Display for BrokerFaultStep {
 /// uniformly distributed between 0 and twice the interval. Faults that take the broker down last a
 /// quarter as long, because downtime reveals no anomalies.
 #[derive(Debug)]
-pub struct BrokerFaultSchedule {
+pub(super) struct BrokerFaultSchedule {
     timetable: FaultTimetable<BrokerFaultKind>,
     interval: Nanos,
 }
 
 impl BrokerFaultSchedule {
     /// Creates a schedule for the given kinds of faults.
-    pub fn new(kinds: &[BrokerFaultKind], interval: Nanos, seed: u64) -> Self {
+    pub(super) fn new(kinds: &[BrokerFaultKind], interval: Nanos, seed: u64) -> Self {
         let kinds = kinds.iter().map(|kind| (*kind as u64, *kind)).collect();
         Self { timetable: FaultTimetable::new(kinds, interval, seed), interval }
     }
 
     /// Removes and returns the next step that is due at `now`.
-    pub fn take_due(&mut self, now: Nanos) -> Option<BrokerFaultStep> {
+    pub(super) fn take_due(&mut self, now: Nanos) -> Option<BrokerFaultStep> {
         let entry = self.timetable.toggle_next_due(now)?;
         let is_down = entry.is_active && entry.kind.takes_broker_down();
         entry.schedule_next(if is_down { self.interval / DOWNTIME_DIVISOR } else { self.interval });

@@ -18,7 +18,7 @@ use crate::history::ProtocolRule;
 ///
 /// # Errors
 /// Returns the protocol rule that the line violates, and a description.
-pub fn parse_line(node: u32, line: &[u8]) -> Result<Envelope, (ProtocolRule, String)> {
+pub(crate) fn parse_line(node: u32, line: &[u8]) -> Result<Envelope, (ProtocolRule, String)> {
     let parts = serde_json::from_slice(line).map_err(|error| error.to_string());
     let parts: RawEnvelope = match parts {
         // serde also reads a struct from an array.
@@ -120,14 +120,14 @@ impl Visitor<'_> for AddressVisitor {
 }
 
 /// Appends a message to `out` as one newline-terminated line.
-pub fn write_line(id: u64, envelope: &Envelope, out: &mut Vec<u8>) {
+pub(crate) fn write_line(id: u64, envelope: &Envelope, out: &mut Vec<u8>) {
     let Envelope { src, dest, body, .. } = envelope;
     // Writing to a vector cannot fail.
     writeln!(out, r#"{{"id":{id},"src":"{src}","dest":"{dest}","body":{body}}}"#).ok();
 }
 
 /// Returns a body's `type` field without unescaping it, or `None` if it is missing or not a string.
-pub fn body_type(body: &str) -> Option<&str> {
+pub(super) fn body_type(body: &str) -> Option<&str> {
     #[derive(Deserialize)]
     struct TypeField<'a> {
         #[serde(borrow, rename = "type")]

@@ -28,7 +28,7 @@ pub struct NetworkSettings {
 
 /// A simulated network. Delivery is deterministic for a given seed and sequence of calls.
 #[derive(Debug)]
-pub struct Network {
+pub(crate) struct Network {
     settings: NetworkSettings,
     rng: Rng,
     /// Zero-latency messages in send order. This keeps most messages out of the heap.
@@ -80,7 +80,7 @@ impl Eq for InFlightMessage {}
 
 impl Network {
     /// Creates a network with no partitions.
-    pub fn new(settings: NetworkSettings, seed: u64) -> Self {
+    pub(crate) fn new(settings: NetworkSettings, seed: u64) -> Self {
         Self {
             settings,
             rng: Rng::with_seed(seed),
@@ -94,7 +94,7 @@ impl Network {
     }
 
     /// Sends a message. `now` must not decrease between calls.
-    pub fn send(&mut self, now: Nanos, envelope: Envelope) {
+    pub(crate) fn send(&mut self, now: Nanos, envelope: Envelope) {
         self.counts.record(&envelope);
         let trace_index = self.record_trace(now, &envelope);
         if !is_between_servers(&envelope) {
@@ -155,7 +155,7 @@ impl Network {
     }
 
     /// Returns the arrival time of the next message.
-    pub fn next_arrival(&self) -> Option<Nanos> {
+    pub(crate) fn next_arrival(&self) -> Option<Nanos> {
         let immediate = self.immediate.front().map(|message| message.arrives_at);
         let delayed = self.delayed.peek().map(|Reverse(message)| message.arrives_at);
         immediate.into_iter().chain(delayed).min()
@@ -164,7 +164,7 @@ impl Network {
     /// Returns the next message that has arrived by `now`, ordered by arrival time and then by send
     /// order. As in Maelstrom, a message is dropped if its endpoints are partitioned when it
     /// arrives.
-    pub fn receive(&mut self, now: Nanos) -> Option<Envelope> {
+    pub(crate) fn receive(&mut self, now: Nanos) -> Option<Envelope> {
         while self.next_arrival().is_some_and(|due| due <= now) {
             let message = self.pop_earliest()?;
             if self.is_partitioned(&message.envelope) {
@@ -200,14 +200,14 @@ impl Network {
     }
 
     /// Blocks traffic between two nodes in both directions. A node can always reach itself.
-    pub fn partition_pair(&mut self, first: u32, second: u32) {
+    fn partition_pair(&mut self, first: u32, second: u32) {
         if first != second {
             self.blocked_pairs.extend([(first, second), (second, first)]);
         }
     }
 
     /// Blocks all traffic between nodes in different groups. Existing partitions remain.
-    pub fn partition(&mut self, groups: &[Vec<u32>]) {
+    pub(crate) fn partition(&mut self, groups: &[Vec<u32>]) {
         for (index, group) in groups.iter().enumerate() {
             for &second in groups[index + 1..].iter().flatten() {
                 for &first in group {
@@ -218,17 +218,17 @@ impl Network {
     }
 
     /// Heals all partitions.
-    pub fn heal(&mut self) {
+    pub(crate) fn heal(&mut self) {
         self.blocked_pairs.clear();
     }
 
     /// Returns the message counts so far.
-    pub fn counts(&self) -> &MessageCounts {
+    pub(crate) fn counts(&self) -> &MessageCounts {
         &self.counts
     }
 
     /// Returns the traced messages, up to `trace_limit`.
-    pub fn traced_messages(&self) -> &[TracedMessage] {
+    pub(crate) fn traced_messages(&self) -> &[TracedMessage] {
         &self.trace
     }
 }

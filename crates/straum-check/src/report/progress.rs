@@ -55,7 +55,7 @@ impl ProgressPrinter<Stderr> {
 
 impl<W: Write> ProgressPrinter<W> {
     /// Creates a printer for `writer`. Set `redraws` only if it handles `\r`.
-    pub fn new(writer: W, redraws: bool) -> Self {
+    fn new(writer: W, redraws: bool) -> Self {
         Self { writer, redraws, last_printed: RunProgress::default() }
     }
 
