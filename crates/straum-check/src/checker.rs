@@ -96,10 +96,12 @@ pub fn check(history: &History, availability: Option<f64>) -> Verdict {
         end_offsets::check(view, &mut findings);
         groups::check(view, &logs, &mut findings);
         commits::check(view, &mut findings);
+        // Share consumers read committed records, and that view is the last.
         if index + 1 == views.len() {
             is_complete &= share::check(view, &logs, &mut findings);
         }
     }
+
     if let [_, committed] = &views[..] {
         transactions::check(history, &log::build_logs(committed), &mut findings);
     }
@@ -107,6 +109,7 @@ pub fn check(history: &History, availability: Option<f64>) -> Verdict {
     generations::check(history, &mut findings);
     is_complete &= topics::check(history, &mut findings);
     availability::check(history, availability, &mut findings);
+
     let findings = findings.into_findings();
     Verdict { validity: determine_validity(history, &findings, is_complete), findings }
 }

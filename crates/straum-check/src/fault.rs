@@ -44,7 +44,10 @@ impl FromStr for FaultKind {
             .into_iter()
             .find(|kind| kind.name() == name)
             .ok_or_else(|| {
-                format!("unknown fault {name:?}; the supported faults are partition, kill, pause and service")
+                format!(
+                    "unknown fault {name:?}; the supported faults are partition, kill, pause and \
+                     service"
+                )
             })
     }
 }

@@ -7,7 +7,7 @@ mod transport;
 
 pub use latency::LatencyDistribution;
 use line::body_type;
-pub(crate) use line::{is_integer, parse_line, write_line};
+pub(crate) use line::{ProtocolError, is_integer, parse_line, write_line};
 pub(crate) use transport::Network;
 pub use transport::NetworkSettings;
 

@@ -62,10 +62,8 @@ impl FinishedRun<'_> {
     /// Returns the command that repeats the run with the same seed. The seed is inserted before
     /// `--`, because later arguments go to the node.
     fn rerun_command(&self) -> String {
-        let (checker_args, node_args) = match self.command.split_once(" -- ") {
-            Some((before, after)) => (before, format!(" -- {after}")),
-            None => (self.command, String::new()),
-        };
+        let separator = self.command.find(" -- ").unwrap_or(self.command.len());
+        let (checker_args, node_args) = self.command.split_at(separator);
         match self.seed {
             Some(seed) if !checker_args.contains(" --seed") => {
                 format!("{checker_args} --seed {seed}{node_args}")

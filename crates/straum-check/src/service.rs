@@ -14,7 +14,7 @@ use crate::network::{Address, Envelope, Service};
 
 use eventual::LastWriteWinsStore;
 use linearizable::LinearizableStore;
-use request::{ServiceError, ServiceReply, ServiceRequest};
+use request::{CRASH, ServiceError, ServiceReply, ServiceRequest, TEMPORARILY_UNAVAILABLE};
 use sequential::SequentialStore;
 
 /// The services of a run. Replies are deterministic for a given seed and sequence of requests.
@@ -58,10 +58,12 @@ impl Services {
                 self.stalled.push(envelope);
                 return None;
             }
-            Some(ServiceFault::Unavailable) => error_reply(body, 11, "temporarily unavailable"),
+            Some(ServiceFault::Unavailable) => {
+                error_reply(body, TEMPORARILY_UNAVAILABLE, "temporarily unavailable")
+            }
             Some(ServiceFault::Indefinite) => {
                 self.handle_request(service, *src, body);
-                error_reply(body, 13, "crashed")
+                error_reply(body, CRASH, "crashed")
             }
         };
         Some(Envelope { src: *dest, dest: *src, body: reply?.into(), incarnation: *incarnation })
@@ -82,11 +84,10 @@ impl Services {
     /// Returns `None` if the request has no integer `msg_id` to reply to. The request is still
     /// executed.
     fn handle_request(&mut self, service: Service, src: Address, body: &str) -> Option<String> {
-        let (msg_id, request) = request::parse(body);
-        let reply = request
+        let reply = request::parse(body)
             .and_then(|request| self.execute(service, src, request))
             .unwrap_or_else(ServiceReply::Error);
-        msg_id.map(|msg_id| reply.to_body(msg_id))
+        request::parse_msg_id(body).map(|msg_id| reply.to_body(msg_id))
     }
 
     fn execute(
@@ -118,8 +119,8 @@ impl Services {
 
 /// Builds an error reply without executing the request.
 fn error_reply(body: &str, code: u32, text: &str) -> Option<String> {
-    let (msg_id, _) = request::parse(body);
-    msg_id.map(|msg_id| ServiceReply::Error(ServiceError::new(code, text)).to_body(msg_id))
+    request::parse_msg_id(body)
+        .map(|msg_id| ServiceReply::Error(ServiceError::new(code, text)).to_body(msg_id))
 }
 
 #[cfg(test)]

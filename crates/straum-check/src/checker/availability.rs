@@ -55,30 +55,29 @@ fn request_name(operation: &Operation) -> Option<&'static str> {
 fn check_requests_ever_succeed(history: &History, findings: &mut AnomalyCollector<'_>) {
     let labels = HistoryLabels(history);
     for kind in OperationKind::ALL.map(OperationKind::name) {
-        let attempts = history.operations.iter().enumerate();
-        let attempts = attempts.filter(|(_, operation)| request_name(operation) == Some(kind));
-        let mut bounds: Option<(usize, usize)> = None;
-        let mut count = 0;
-        let mut succeeded = false;
-        for (index, operation) in attempts {
-            bounds = Some((bounds.map_or(index, |(first, _)| first), index));
-            count += 1;
-            succeeded |= operation.outcome == Outcome::Ok;
+        let is_attempt = |index: &usize| request_name(&history.operations[*index]) == Some(kind);
+        let attempts: Vec<usize> = (0..history.operations.len()).filter(is_attempt).collect();
+        let (Some(&first), Some(&last)) = (attempts.first(), attempts.last()) else { continue };
+        if attempts.iter().any(|index| history.operations[*index].outcome == Outcome::Ok) {
+            continue;
         }
-        let Some((first, last)) = bounds.filter(|_| !succeeded) else { continue };
+
+        // Faults excuse the failures, unless some attempt ran while no fault was active.
         let is_undisturbed = |operation: &Operation| {
             request_name(operation) == Some(kind)
-                && fault_free_since(history, operation).is_some_and(|ns| ns <= operation.invoked_ns)
+                && fault_free_since(history, operation)
+                    .is_some_and(|healed_ns| healed_ns <= operation.invoked_ns)
         };
         if !history.operations.iter().any(is_undisturbed) {
             continue;
         }
         findings.add(AnomalyKind::NeverSucceeds, None, &[first, last], || {
+            let count = attempts.len();
             let outcome = format_outcome(&history.operations[last].outcome);
             let op_label = labels.format_operation(last);
             format!(
-                "all {count} {kind} attempts failed; the first was op {first} and the last ({op_label}) \
-                 ended with {outcome}"
+                "all {count} {kind} attempts failed; the first was op {first} and the last \
+                 ({op_label}) ended with {outcome}"
             )
         });
     }
@@ -100,7 +99,10 @@ fn check_stuck_requests(history: &History, findings: &mut AnomalyCollector<'_>) 
                 let op_label = HistoryLabels(history).format_operation(index);
                 let outcome = format_outcome(&operation.outcome);
                 let whole_seconds = waited_ns / SECOND;
-                format!("{kind} was blocked for {whole_seconds} s with no fault active ({op_label}): {outcome}")
+                format!(
+                    "{kind} was blocked for {whole_seconds} s with no fault active ({op_label}): \
+                     {outcome}"
+                )
             });
         }
     }

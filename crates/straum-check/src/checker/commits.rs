@@ -68,8 +68,8 @@ fn check_phantom_commits<'h>(history: &'h History, findings: &mut AnomalyCollect
                     let key = labels.format_key(key);
                     let op_label = labels.format_operation(index);
                     format!(
-                        "{key}: offset {offset} was returned as committed ({op_label}) before any client \
-                         tried to commit it"
+                        "{key}: offset {offset} was returned as committed ({op_label}) before any \
+                         client tried to commit it"
                     )
                 });
             }
@@ -90,13 +90,19 @@ fn first_commit_times(history: &History) -> Vec<HashMap<Offset, Nanos>> {
     commit_times
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct ClientId {
+    process: u32,
+    node: u32,
+}
+
 fn check_monotonic_per_client<'h>(history: &'h History, findings: &mut AnomalyCollector<'h>) {
-    let mut clients: HashMap<(u32, u32), HighestCommits> = HashMap::new();
+    let mut clients: HashMap<ClientId, HighestCommits> = HashMap::new();
     for (index, operation) in history.operations.iter().enumerate() {
         if operation.generation.is_some() {
             continue;
         }
-        let client = (operation.process, operation.node);
+        let client = ClientId { process: operation.process, node: operation.node };
         if let Some(fetch) = as_offset_fetch(index, operation) {
             let highest = clients.entry(client).or_default();
             for (key, returned) in fetch.keys_with_offsets() {
@@ -124,6 +130,7 @@ fn check_monotonic_per_group<'h>(history: &'h History, findings: &mut AnomalyCol
         members.filter(|(_, operation)| operation.generation.is_some()).collect();
     members.sort_by_key(|(_, operation)| operation.completed_ns);
     let mut completed = members.into_iter().peekable();
+
     let mut groups: HashMap<Option<u32>, HighestCommits> = HashMap::new();
     for fetch in offset_fetches(history).filter(|fetch| fetch.operation.generation.is_some()) {
         let invoked_ns = fetch.operation.invoked_ns;
@@ -152,12 +159,14 @@ fn acknowledged_offsets(operation: &Operation) -> Option<&[(KeyId, Offset)]> {
 
 /// The highest committed offset observed so far for each key.
 #[derive(Default)]
-struct HighestCommits(HashMap<KeyId, CommittedOffset>);
+struct HighestCommits {
+    by_key: HashMap<KeyId, CommittedOffset>,
+}
 
 impl HighestCommits {
     fn observe(&mut self, operation: usize, key: KeyId, offset: Offset) {
         let reported = CommittedOffset { offset, operation };
-        let highest = self.0.entry(key).or_insert(reported);
+        let highest = self.by_key.entry(key).or_insert(reported);
         if offset > highest.offset {
             *highest = reported;
         }
@@ -171,7 +180,7 @@ impl HighestCommits {
         returned: Option<Offset>,
         findings: &mut AnomalyCollector<'h>,
     ) {
-        let before = self.0.get(&key).copied();
+        let before = self.by_key.get(&key).copied();
         if let Some(CommittedOffset { offset, operation }) =
             before.filter(|before| returned < Some(before.offset))
         {
@@ -200,8 +209,8 @@ fn check_lost_commits<'h>(history: &'h History, findings: &mut AnomalyCollector<
     for fetch in final_offset_fetches(history).into_values() {
         let highest = highest_commits_before(history, &fetch);
         for (key, returned) in fetch.keys_with_offsets() {
-            let Some(commit) = highest.0.get(&key).filter(|commit| returned < Some(commit.offset))
-            else {
+            let commit = highest.by_key.get(&key);
+            let Some(commit) = commit.filter(|commit| returned < Some(commit.offset)) else {
                 continue;
             };
             findings.add(AnomalyKind::LostCommit, Some(key), &[commit.operation, fetch.index], || {
@@ -210,8 +219,8 @@ fn check_lost_commits<'h>(history: &'h History, findings: &mut AnomalyCollector<
                 let offset = commit.offset;
                 let returned = format_committed_offset(returned);
                 format!(
-                    "{key}: the commit of offset {offset} was acknowledged ({op_label}), but the final \
-                     offset fetch returned {returned} ({})",
+                    "{key}: the commit of offset {offset} was acknowledged ({op_label}), but the \
+                     final offset fetch returned {returned} ({})",
                     labels.format_operation(fetch.index)
                 )
             });

@@ -90,6 +90,8 @@ impl<'a, 'h> CompactionChecker<'a, 'h> {
         let message = &self.log.messages[placement.message];
         let invoked_ns = self.history.operations[poll].invoked_ns;
         if let Some(record) = message.record {
+            // This read replaces the reads at higher offsets that are no later, so that times keep
+            // increasing with offsets.
             let reads = self.last_reads.entry(record.key).or_default();
             let last_read = reads.range(..=placement.offset).next_back();
             if last_read.is_none_or(|(_, last)| *last < invoked_ns) {
@@ -98,6 +100,7 @@ impl<'a, 'h> CompactionChecker<'a, 'h> {
                 reads.insert(placement.offset, invoked_ns);
             }
         }
+
         let Some(skipping_poll) = self.skipped_by[index] else { return };
         let removed_ns = self.history.operations[skipping_poll].completed_ns;
         let visible_everywhere_ns = removed_ns + COMPACTION_GRACE;
@@ -109,7 +112,8 @@ impl<'a, 'h> CompactionChecker<'a, 'h> {
         findings.add(AnomalyKind::ResurrectedRecord, Some(self.key), &[skipping_poll, poll], || {
             let labels = HistoryLabels(self.history);
             format!(
-                "{}: a poll returned {} at offset {} ({}), but an earlier poll showed that it had been compacted away ({})",
+                "{}: a poll returned {} at offset {} ({}), but an earlier poll showed that it had \
+                 been compacted away ({})",
                 labels.format_key(self.key),
                 format_message(message.content),
                 placement.offset,
@@ -130,11 +134,14 @@ impl<'a, 'h> CompactionChecker<'a, 'h> {
         let message = &self.log.messages[placement.message];
         let completed_ns = self.history.operations[poll].completed_ns;
         let Some(record) = message.record else { return };
-        if message.superseded_ns.is_some_and(|superseded_ns| superseded_ns <= completed_ns)
-            || record.tombstone && completed_ns >= self.tombstone_retained_until(index)
-        {
+        let is_superseded =
+            message.superseded_ns.is_some_and(|superseded_ns| superseded_ns <= completed_ns);
+        let has_expired =
+            || record.tombstone && completed_ns >= self.tombstone_retained_until(index);
+        if is_superseded || has_expired() {
             return;
         }
+
         let record_kind = if record.tombstone { "tombstone" } else { "value" };
         findings.add(
             AnomalyKind::LostLatestRecord,
@@ -143,8 +150,8 @@ impl<'a, 'h> CompactionChecker<'a, 'h> {
             || {
                 let labels = HistoryLabels(self.history);
                 format!(
-                    "{}: the latest {record_kind} for record key {} is missing: {} at offset {}, {}, was \
-                 skipped by a poll ({})",
+                    "{}: the latest {record_kind} for record key {} is missing: {} at offset {}, \
+                     {}, was skipped by a poll ({})",
                     labels.format_key(self.key),
                     record.key,
                     format_message(message.content),

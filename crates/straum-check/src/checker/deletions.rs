@@ -26,10 +26,14 @@ impl DeletedLogs {
                 by_log.extend(keys.iter().map(|key| (*key, index)));
             }
         }
-        let mut last = HashMap::new();
-        let names = (0..).zip(&history.keys);
-        let previous =
-            names.filter_map(|(key, name)| Some((key, last.insert(name, key)?))).collect();
+
+        let mut last_key_by_name = HashMap::new();
+        let mut previous = HashMap::new();
+        for (key, name) in (0..).zip(&history.keys) {
+            if let Some(previous_key) = last_key_by_name.insert(name, key) {
+                previous.insert(key, previous_key);
+            }
+        }
         Self { by_log, previous }
     }
 
@@ -68,11 +72,7 @@ pub(super) fn check<'h>(history: &'h History, findings: &mut AnomalyCollector<'h
                 check_deleted_not_served(history, &deletions, index, findings);
                 for (key, end) in ends {
                     check_recreated_end_offset(
-                        history,
-                        &deletions,
-                        &sent,
-                        (index, *key, *end),
-                        findings,
+                        history, &deletions, &sent, index, *key, *end, findings,
                     );
                 }
             }
@@ -116,7 +116,9 @@ fn check_recreated_end_offset<'h>(
     history: &'h History,
     deletions: &DeletedLogs,
     sent: &PossibleSends,
-    (index, key, end): (usize, KeyId, Offset),
+    index: usize,
+    key: KeyId,
+    end: Offset,
     findings: &mut AnomalyCollector<'h>,
 ) {
     let previous_deletion = deletions

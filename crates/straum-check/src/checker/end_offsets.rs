@@ -52,45 +52,64 @@ pub(super) fn check<'h>(history: &'h History, findings: &mut AnomalyCollector<'h
     }
 }
 
+/// The end offset of a log, and the operation that reported it.
+struct ReportedEnd {
+    offset: Offset,
+    operation: usize,
+}
+
+/// The last of the final polls of a log.
+struct LastPoll {
+    operation: usize,
+    position: Offset,
+    /// The number of consecutive empty polls at that position.
+    empty_polls: u32,
+}
+
 /// Reports each log whose final polls stalled before its end offset.
 fn check_polls_reached_end<'h>(history: &'h History, findings: &mut AnomalyCollector<'h>) {
-    let mut ends: BTreeMap<KeyId, (Offset, usize)> = BTreeMap::new();
-    // Per log: the last position, the number of consecutive empty polls there, and the last poll.
-    let mut last_polls: BTreeMap<KeyId, (Offset, u32, usize)> = BTreeMap::new();
-    let operations = history.operations.iter().enumerate();
-    for (index, operation) in operations.filter(|(_, op)| op.is_final && op.outcome == Outcome::Ok)
-    {
+    let mut ends: BTreeMap<KeyId, ReportedEnd> = BTreeMap::new();
+    let mut last_polls: BTreeMap<KeyId, LastPoll> = BTreeMap::new();
+    for (index, operation) in history.operations.iter().enumerate() {
+        if !operation.is_final || operation.outcome != Outcome::Ok {
+            continue;
+        }
         match &operation.action {
             Action::ListEndOffsets { ends: reported, .. } => {
-                ends.extend(reported.iter().map(|(key, end)| (*key, (*end, index))));
+                for &(key, offset) in reported {
+                    ends.insert(key, ReportedEnd { offset, operation: index });
+                }
             }
             Action::Poll { from, messages } => {
                 let is_empty = messages.iter().all(|(_, messages)| messages.is_empty());
                 for &(key, position) in from {
-                    let previous = last_polls
-                        .get(&key)
-                        .filter(|(last_position, ..)| is_empty && *last_position == position);
-                    let count = previous.map_or(0, |(_, count, _)| *count) + u32::from(is_empty);
-                    last_polls.insert(key, (position, count, index));
+                    let previous =
+                        last_polls.get(&key).filter(|last| is_empty && last.position == position);
+                    let empty_polls =
+                        previous.map_or(0, |last| last.empty_polls) + u32::from(is_empty);
+                    last_polls.insert(key, LastPoll { operation: index, position, empty_polls });
                 }
             }
             _ => {}
         }
     }
-    for (key, (position, count, poll)) in last_polls {
-        // One empty poll is not enough: a client skips a batch that compaction emptied without
-        // polling it again.
-        let Some((end, latest)) = ends.get(&key).filter(|(end, _)| position < *end && count > 1)
-        else {
+
+    for (key, LastPoll { operation: poll, position, empty_polls }) in last_polls {
+        let Some(&ReportedEnd { offset: end, operation: latest }) = ends.get(&key) else {
             continue;
         };
-        findings.add(AnomalyKind::EndNotReached, Some(key), &[*latest, poll], || {
+        // One empty poll is not enough: a client skips a batch that compaction emptied without
+        // polling it again.
+        if position >= end || empty_polls <= 1 {
+            continue;
+        }
+        findings.add(AnomalyKind::EndNotReached, Some(key), &[latest, poll], || {
             let labels = HistoryLabels(history);
             format!(
-                "{}: the broker reported end offset {end} ({}), but the last {count} polls from \
-                 offset {position} returned nothing ({})",
+                "{}: the broker reported end offset {end} ({}), but the last {empty_polls} polls \
+                 from offset {position} returned nothing ({})",
                 labels.format_key(key),
-                labels.format_operation(*latest),
+                labels.format_operation(latest),
                 labels.format_operation(poll)
             )
         });

@@ -1,7 +1,7 @@
 //! Collects anomalies. All are counted, but only the earliest few of each kind are formatted and
 //! retained, so a flood of anomalies costs little time or memory.
 
-use super::kinds::{ANOMALY_TABLE, AnomalyKind};
+use super::kinds::{ANOMALY_TABLE, AnomalyDefinition, AnomalyKind};
 use super::{Anomaly, Finding, MAX_EXAMPLES};
 use crate::history::{History, KeyId};
 use crate::time::Nanos;
@@ -57,20 +57,21 @@ impl<'h> AnomalyCollector<'h> {
             occurrences.examples.truncate(MAX_EXAMPLES - 1);
             occurrences.examples.insert(index, build_anomaly());
         }
+        debug_assert!(occurrences.examples.len() <= MAX_EXAMPLES);
     }
 
     /// Returns the findings, most severe first.
     pub(super) fn into_findings(self) -> Vec<Finding> {
-        let kinds = ANOMALY_TABLE.into_iter().zip(self.by_kind);
-        let found = kinds.filter(|(_, occurrences)| occurrences.count > 0);
-        found
-            .map(|((_, name, meaning), AnomalyOccurrences { count, examples })| Finding {
-                name,
-                meaning,
-                count,
-                examples,
-            })
-            .collect()
+        let mut findings = Vec::new();
+        for (index, AnomalyOccurrences { count, examples }) in self.by_kind.into_iter().enumerate()
+        {
+            let AnomalyDefinition { kind, name, meaning } = ANOMALY_TABLE[index];
+            assert_eq!(kind as usize, index, "the table must be in the order of the enum");
+            if count > 0 {
+                findings.push(Finding { name, meaning, count, examples });
+            }
+        }
+        findings
     }
 }
 

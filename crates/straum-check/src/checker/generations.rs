@@ -15,7 +15,9 @@ pub(super) fn check<'h>(history: &'h History, findings: &mut AnomalyCollector<'h
     let operations = &history.operations;
     let assigns = assigns_by_group(history);
     let mut reported = HashSet::new();
-    for (index, group, generation, commit) in member_operations(history) {
+    for MemberOperation { index, group, generation, operation: commit } in
+        member_operations(history)
+    {
         let Action::Commit { offsets } = &commit.action else { continue };
         let Some(assigns) = assigns.get(&group) else { continue };
         let prior_count =
@@ -29,8 +31,10 @@ pub(super) fn check<'h>(history: &'h History, findings: &mut AnomalyCollector<'h
         if commit.uses_member_epoch {
             check_commit_after_reassignment(
                 history,
-                (index, generation),
-                (own_assign, later_assigns),
+                index,
+                generation,
+                own_assign,
+                later_assigns,
                 findings,
             );
             continue;
@@ -43,8 +47,8 @@ pub(super) fn check<'h>(history: &'h History, findings: &mut AnomalyCollector<'h
             findings.add(AnomalyKind::StaleGenerationCommit, key, &[newer, index], || {
                 let labels = HistoryLabels(history);
                 format!(
-                    "a commit from generation {generation} of group {group} was acknowledged ({}), but \
-                     generation {} had started before the commit was sent ({})",
+                    "a commit from generation {generation} of group {group} was acknowledged \
+                     ({}), but generation {} had started before the commit was sent ({})",
                     labels.format_operation(index),
                     operations[newer].generation.unwrap_or_default(),
                     labels.format_operation(newer)
@@ -59,11 +63,12 @@ pub(super) fn check<'h>(history: &'h History, findings: &mut AnomalyCollector<'h
             });
             let Some(&other_assign) = other_assign else { continue };
             if reported.insert((own_assign, key)) {
-                findings.add(AnomalyKind::DoubleAssignment, Some(key), &[own_assign, other_assign, index], || {
+                let evidence = [own_assign, other_assign, index];
+                findings.add(AnomalyKind::DoubleAssignment, Some(key), &evidence, || {
                     let labels = HistoryLabels(history);
                     format!(
-                        "{}: assigned to two members of group {group} in generation {generation} ({}, \
-                         and {}), and the first member can still commit (op {index})",
+                        "{}: assigned to two members of group {group} in generation {generation} \
+                         ({}, and {}), and the first member can still commit (op {index})",
                         labels.format_key(key),
                         labels.format_operation(own_assign),
                         labels.format_operation(other_assign)
@@ -98,8 +103,10 @@ fn check_zombie_commits<'h>(history: &'h History, findings: &mut AnomalyCollecto
 /// is ignored, because it is just a delayed response.
 fn check_commit_after_reassignment<'h>(
     history: &'h History,
-    (commit, epoch): (usize, i32),
-    (own_assign, later_assigns): (usize, &[usize]),
+    commit: usize,
+    epoch: i32,
+    own_assign: usize,
+    later_assigns: &[usize],
     findings: &mut AnomalyCollector<'h>,
 ) {
     let operations = &history.operations;
@@ -130,19 +137,31 @@ fn check_commit_after_reassignment<'h>(
     }
 }
 
-/// Returns the successful operations of group members, each with its index, group and generation.
-fn member_operations(history: &History) -> impl Iterator<Item = (usize, u32, i32, &Operation)> {
+/// A successful operation of a group member.
+struct MemberOperation<'h> {
+    index: usize,
+    group: u32,
+    generation: i32,
+    operation: &'h Operation,
+}
+
+fn member_operations(history: &History) -> impl Iterator<Item = MemberOperation<'_>> {
     let successful = history.operations.iter().enumerate();
     let successful = successful.filter(|(_, operation)| operation.outcome == Outcome::Ok);
     successful.filter_map(|(index, operation)| {
-        Some((index, operation.group?, operation.generation?, operation))
+        Some(MemberOperation {
+            index,
+            group: operation.group?,
+            generation: operation.generation?,
+            operation,
+        })
     })
 }
 
 /// Returns each group's assign operations, in completion order.
 fn assigns_by_group(history: &History) -> HashMap<u32, Vec<usize>> {
     let mut assigns: HashMap<u32, Vec<usize>> = HashMap::new();
-    for (index, group, _, operation) in member_operations(history) {
+    for MemberOperation { index, group, operation, .. } in member_operations(history) {
         if let Action::Assign { .. } = operation.action {
             assigns.entry(group).or_default().push(index);
         }

@@ -5,14 +5,21 @@ use std::collections::BTreeMap;
 use super::findings::AnomalyCollector;
 use super::kinds::AnomalyKind;
 use super::labels::{HistoryLabels, format_message};
-use super::log::ObservedLog;
-use crate::history::{Action, History, KeyId, Offset, Outcome};
+use super::log::{ObservedLog, OffsetObservation};
+use crate::history::{Action, History, KeyId, Outcome};
+
+/// A log that a group consumes.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct GroupLog {
+    group: u32,
+    key: KeyId,
+}
 
 /// The progress of one group in one log.
 #[derive(Default)]
 struct GroupProgress {
-    /// The offsets at which the group's clients resumed, each with its assign operation.
-    assigned: Vec<(Offset, usize)>,
+    /// The offsets at which the group's clients resumed.
+    assigned: Vec<OffsetObservation>,
     /// For each message in the log, whether a client of the group received it.
     processed: Vec<bool>,
 }
@@ -25,7 +32,7 @@ pub(super) fn check<'h>(
     if !history.finished {
         return;
     }
-    for ((group, key), progress) in group_progress(history, logs) {
+    for (GroupLog { group, key }, progress) in group_progress(history, logs) {
         if !progress.assigned.is_empty() {
             check_unprocessed_messages(
                 history,
@@ -42,7 +49,7 @@ pub(super) fn check<'h>(
 fn group_progress<'h>(
     history: &'h History,
     logs: &[ObservedLog<'h>],
-) -> BTreeMap<(u32, KeyId), GroupProgress> {
+) -> BTreeMap<GroupLog, GroupProgress> {
     let mut by_group: BTreeMap<_, GroupProgress> = BTreeMap::new();
     for (index, operation) in history.operations.iter().enumerate() {
         let (Some(group), Outcome::Ok) = (operation.group, &operation.outcome) else { continue };
@@ -51,14 +58,17 @@ fn group_progress<'h>(
                 for key in keys {
                     let position = positions.iter().find(|(log_key, _)| log_key == key);
                     let position = position.map_or(0, |(_, position)| *position);
-                    let progress = by_group.entry((group, *key)).or_default();
-                    progress.assigned.push((position, index));
+                    let progress = by_group.entry(GroupLog { group, key: *key }).or_default();
+                    progress
+                        .assigned
+                        .push(OffsetObservation { offset: position, operation: index });
                 }
             }
             Action::Poll { messages, .. } => {
                 for (key, messages) in messages {
                     let log = &logs[*key as usize];
-                    let processed = &mut by_group.entry((group, *key)).or_default().processed;
+                    let processed =
+                        &mut by_group.entry(GroupLog { group, key: *key }).or_default().processed;
                     processed.resize(log.messages.len(), false);
                     for id in messages.iter().filter_map(|(_, message)| log.message_index(message))
                     {
@@ -93,16 +103,20 @@ fn check_unprocessed_messages<'h>(
         let Action::Send { offset: Some(offset), .. } = history.operations[send].action else {
             continue;
         };
-        let skipping_assign = progress.assigned.iter().find(|(position, _)| *position > offset);
+
+        let skipping_assign = progress.assigned.iter().find(|assign| assign.offset > offset);
         let evidence: Vec<_> =
-            [send].into_iter().chain(skipping_assign.map(|(_, assign)| *assign)).collect();
+            [send].into_iter().chain(skipping_assign.map(|assign| assign.operation)).collect();
         findings.add(AnomalyKind::Unprocessed, Some(key), &evidence, || {
-            let suffix = skipping_assign.map_or_else(String::new, |(position, assign)| {
-                format!(
-                    "; {} resumed at offset {position} (op {assign})",
-                    labels.format_process(*assign)
-                )
-            });
+            let suffix = skipping_assign.map_or_else(
+                String::new,
+                |&OffsetObservation { offset: position, operation: assign }| {
+                    format!(
+                        "; {} resumed at offset {position} (op {assign})",
+                        labels.format_process(assign)
+                    )
+                },
+            );
             format!(
                 "{}: {} was acknowledged at offset {offset} ({}), but group {group} consumes this \
                  key and never received it{suffix}",

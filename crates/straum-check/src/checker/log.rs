@@ -24,6 +24,13 @@ impl<'h> From<&'h Message> for MessageContent<'h> {
     }
 }
 
+/// An offset, and the operation that read from it or returned it.
+#[derive(Clone, Copy)]
+pub(super) struct OffsetObservation {
+    pub(super) offset: Offset,
+    pub(super) operation: usize,
+}
+
 /// The log of one key, as clients observed it. Operations are referenced by index.
 #[derive(Default)]
 pub(super) struct ObservedLog<'h> {
@@ -34,10 +41,10 @@ pub(super) struct ObservedLog<'h> {
     pub(super) placements: Vec<MessagePlacement>,
     /// For each placement, the earliest poll that returned a message at or after it, and that
     /// message's offset.
-    earliest_polls: Vec<Option<(usize, Offset)>>,
+    earliest_polls: Vec<Option<OffsetObservation>>,
     index_by_content: HashMap<MessageContent<'h>, usize>,
     /// The lowest offset at which a final poll returned nothing, and that poll.
-    pub(super) first_empty_poll: Option<(Offset, usize)>,
+    pub(super) first_empty_poll: Option<OffsetObservation>,
     /// The highest known end offset: one past the last message, or as reported by a broker.
     pub(super) end: Offset,
     pub(super) is_compacted: bool,
@@ -92,12 +99,7 @@ pub(super) fn build_logs(history: &History) -> Vec<ObservedLog<'_>> {
         match &operation.action {
             Action::Send { key, value, offset, record } => {
                 let acknowledged = offset.filter(|_| operation.outcome == Outcome::Ok);
-                builders[*key as usize].record_send(
-                    history,
-                    index,
-                    (*value, *record),
-                    acknowledged,
-                );
+                builders[*key as usize].record_send(history, index, *value, *record, acknowledged);
             }
             Action::ListEndOffsets { ends, .. } if operation.outcome == Outcome::Ok => {
                 for (key, end) in ends {
@@ -106,13 +108,16 @@ pub(super) fn build_logs(history: &History) -> Vec<ObservedLog<'_>> {
                 }
             }
             Action::Poll { from, messages } if operation.outcome == Outcome::Ok => {
-                for (key, offset, content) in flatten_messages(messages) {
-                    builders[key as usize].record_polled_message(
-                        index,
-                        offset,
-                        content,
-                        operation.is_final,
-                    );
+                for (key, polled) in messages {
+                    let builder = &mut builders[*key as usize];
+                    for (offset, message) in polled {
+                        builder.record_polled_message(
+                            index,
+                            *offset,
+                            message.into(),
+                            operation.is_final,
+                        );
+                    }
                 }
                 if operation.is_final {
                     for (key, offset) in empty_poll_positions(from, messages) {
@@ -124,14 +129,6 @@ pub(super) fn build_logs(history: &History) -> Vec<ObservedLog<'_>> {
         }
     }
     builders.into_iter().map(|builder| builder.finish(history)).collect()
-}
-
-fn flatten_messages(
-    messages: &[(KeyId, Vec<(Offset, Message)>)],
-) -> impl Iterator<Item = (KeyId, Offset, MessageContent<'_>)> {
-    messages.iter().flat_map(|(key, messages)| {
-        messages.iter().map(|(offset, message)| (*key, *offset, MessageContent::from(message)))
-    })
 }
 
 /// Returns the positions at which a poll found no messages. Responses may be size-limited, so an
@@ -173,7 +170,7 @@ impl<'h> ObservedLog<'h> {
 
     /// Returns the earliest poll that returned a message at or after `offset`, and that message's
     /// offset.
-    pub(super) fn first_poll_from(&self, offset: Offset) -> Option<(usize, Offset)> {
+    pub(super) fn first_poll_from(&self, offset: Offset) -> Option<OffsetObservation> {
         let index = self.placements.partition_point(|placement| placement.offset < offset);
         self.earliest_polls.get(index).copied().flatten()
     }
@@ -196,7 +193,13 @@ struct LogBuilder<'h> {
     /// others.
     first_placements: Vec<Option<usize>>,
     /// The indexes of all other placements, by message and offset.
-    other_placements: HashMap<(usize, Offset), usize>,
+    other_placements: HashMap<PlacementKey, usize>,
+}
+
+#[derive(PartialEq, Eq, Hash)]
+struct PlacementKey {
+    message: usize,
+    offset: Offset,
 }
 
 impl<'h> LogBuilder<'h> {
@@ -204,7 +207,8 @@ impl<'h> LogBuilder<'h> {
         &mut self,
         history: &History,
         index: usize,
-        (value, record): (u64, Option<KeyedRecord>),
+        value: u64,
+        record: Option<KeyedRecord>,
         offset: Option<Offset>,
     ) {
         let id = self.intern_message(MessageContent::Value(value));
@@ -221,9 +225,10 @@ impl<'h> LogBuilder<'h> {
     }
 
     fn record_empty_poll(&mut self, offset: Offset, poll: usize) {
-        let candidate = (offset, poll);
-        self.log.first_empty_poll =
-            Some(self.log.first_empty_poll.map_or(candidate, |lower| lower.min(candidate)));
+        // Polls are recorded in order, so the first poll at the lowest offset is kept.
+        if self.log.first_empty_poll.is_none_or(|lowest| offset < lowest.offset) {
+            self.log.first_empty_poll = Some(OffsetObservation { offset, operation: poll });
+        }
     }
 
     fn record_polled_message(
@@ -261,7 +266,9 @@ impl<'h> LogBuilder<'h> {
         let next = placements.len();
         let index = match &mut self.first_placements[message] {
             Some(first) if placements[*first].offset == offset => *first,
-            Some(_) => *self.other_placements.entry((message, offset)).or_insert(next),
+            Some(_) => {
+                *self.other_placements.entry(PlacementKey { message, offset }).or_insert(next)
+            }
             none => *none.insert(next),
         };
         if index == next {
@@ -275,14 +282,19 @@ impl<'h> LogBuilder<'h> {
         log.placements.sort_unstable_by_key(|placement| {
             (placement.offset, placement.observed_by, placement.message)
         });
-        let mut earliest = None;
+
+        let mut earliest: Option<OffsetObservation> = None;
         let earliest_polls = log.placements.iter().rev().map(|placement| {
-            let candidate = placement.poll.map(|poll| (poll, placement.offset));
-            earliest = earliest.into_iter().chain(candidate).min();
+            let candidate = placement
+                .poll
+                .map(|operation| OffsetObservation { offset: placement.offset, operation });
+            let polls = earliest.into_iter().chain(candidate);
+            earliest = polls.min_by_key(|poll| (poll.operation, poll.offset));
             earliest
         });
         log.earliest_polls = earliest_polls.collect();
         log.earliest_polls.reverse();
+
         let after_last = log.placements.last().map_or(0, |last| last.offset.saturating_add(1));
         log.end = log.end.max(after_last);
         if log.is_compacted {

@@ -6,7 +6,7 @@ use super::deletions::DeletedLogs;
 use super::findings::AnomalyCollector;
 use super::kinds::AnomalyKind;
 use super::labels::{HistoryLabels, format_message, format_outcome};
-use super::log::{LogMessage, MessagePlacement, ObservedLog};
+use super::log::{LogMessage, MessagePlacement, ObservedLog, OffsetObservation};
 use crate::history::{Action, History, KeyId, Offset, Outcome};
 
 pub(super) fn check<'h>(
@@ -113,7 +113,8 @@ impl MessageChecker<'_, '_> {
         }
         findings.add(AnomalyKind::ResurrectedTopic, Some(self.key), &[send, poll], || {
             format!(
-                "{}: {} was written to the deleted topic ({}), but a poll of the recreated topic returned it ({})",
+                "{}: {} was written to the deleted topic ({}), but a poll of the recreated topic \
+                 returned it ({})",
                 self.labels.format_key(self.key),
                 format_message(message.content),
                 self.labels.format_operation(send),
@@ -137,7 +138,9 @@ impl MessageChecker<'_, '_> {
                 self.labels.format_operation(send)
             )
         };
-        if let Some((poll, reached)) = self.log.first_poll_from(offset) {
+        if let Some(OffsetObservation { offset: reached, operation: poll }) =
+            self.log.first_poll_from(offset)
+        {
             findings.add(AnomalyKind::LostWrite, Some(self.key), &[send, poll], || {
                 format!(
                     "{}, although a poll reached offset {reached} ({})",
@@ -153,7 +156,8 @@ impl MessageChecker<'_, '_> {
     }
 
     fn check_vanished(&self, findings: &mut AnomalyCollector<'_>) {
-        let Some((from, empty_poll)) = self.log.first_empty_poll.filter(|_| self.history.finished)
+        let first_empty_poll = self.log.first_empty_poll.filter(|_| self.history.finished);
+        let Some(OffsetObservation { offset: from, operation: empty_poll }) = first_empty_poll
         else {
             return;
         };

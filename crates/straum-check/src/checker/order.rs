@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use super::findings::AnomalyCollector;
 use super::kinds::AnomalyKind;
 use super::labels::{HistoryLabels, format_message};
-use super::log::{MessagePlacement, ObservedLog};
+use super::log::{MessagePlacement, ObservedLog, OffsetObservation};
 use crate::history::{Action, History, KeyId, Message, Offset, Operation, Outcome};
 
 pub(super) fn check<'h>(
@@ -33,14 +33,8 @@ struct OrderChecker<'a, 'h> {
 /// The last offset that a client sent and polled, per key.
 #[derive(Default)]
 struct ClientOffsets {
-    sent: HashMap<KeyId, LastOffset>,
-    polled: HashMap<KeyId, LastOffset>,
-}
-
-#[derive(Clone, Copy)]
-struct LastOffset {
-    offset: Offset,
-    operation: usize,
+    sent: HashMap<KeyId, OffsetObservation>,
+    polled: HashMap<KeyId, OffsetObservation>,
 }
 
 /// The messages that one poll returned for one key.
@@ -103,7 +97,7 @@ impl<'h> OrderChecker<'_, 'h> {
         findings: &mut AnomalyCollector<'h>,
     ) {
         let sent = &mut self.clients.entry(process).or_default().sent;
-        let Some(before) = sent.insert(key, LastOffset { offset, operation: index }) else {
+        let Some(before) = sent.insert(key, OffsetObservation { offset, operation: index }) else {
             return;
         };
         if offset <= before.offset {
@@ -113,8 +107,8 @@ impl<'h> OrderChecker<'_, 'h> {
                 let key = self.labels.format_key(key);
                 let op_label = self.labels.format_operation(index);
                 format!(
-                    "{key}: a send got offset {offset} ({op_label}), but an earlier send by the same \
-                     client got offset {earlier} (op {before})"
+                    "{key}: a send got offset {offset} ({op_label}), but an earlier send by the \
+                     same client got offset {earlier} (op {before})"
                 )
             });
         }
@@ -132,8 +126,8 @@ impl<'h> OrderChecker<'_, 'h> {
             return;
         };
         let polled = &mut self.clients.entry(process).or_default().polled;
-        let before =
-            polled.insert(returned.key, LastOffset { offset: *last, operation: returned.index });
+        let before = polled
+            .insert(returned.key, OffsetObservation { offset: *last, operation: returned.index });
         self.check_first_offset(returned, *first, before, findings);
         for pair in returned.messages.windows(2) {
             let [(previous, _), (next, _)] = pair else { continue };
@@ -146,7 +140,7 @@ impl<'h> OrderChecker<'_, 'h> {
         &self,
         returned: &PolledMessages<'h>,
         first: Offset,
-        before: Option<LastOffset>,
+        before: Option<OffsetObservation>,
         findings: &mut AnomalyCollector<'h>,
     ) {
         let after_last = before.map(|before| before.offset.saturating_add(1));
@@ -190,7 +184,8 @@ impl<'h> OrderChecker<'_, 'h> {
             let key = self.labels.format_key(key);
             let op_label = self.labels.format_operation(index);
             format!(
-                "{key}: in a poll response, offset {previous} is followed by offset {next} ({op_label})"
+                "{key}: in a poll response, offset {previous} is followed by offset {next} \
+                 ({op_label})"
             )
         };
         if next <= previous {

@@ -8,23 +8,27 @@ use super::labels::{HistoryLabels, format_message, format_outcome};
 use super::log::{LogMessage, ObservedLog};
 use crate::history::{History, KeyId, Outcome};
 
+struct SequencedMessage<'a, 'h> {
+    sequence: i32,
+    message: &'a LogMessage<'h>,
+}
+
 pub(super) fn check<'h>(
     history: &'h History,
     logs: &[ObservedLog<'h>],
     findings: &mut AnomalyCollector<'h>,
 ) {
     for (key, log) in (0..).zip(logs) {
-        let mut by_producer: HashMap<u32, Vec<(i32, &LogMessage<'h>)>> = HashMap::new();
+        let mut by_producer: HashMap<u32, Vec<SequencedMessage<'_, 'h>>> = HashMap::new();
         for message in &log.messages {
-            let operation = message.send.map(|send| &history.operations[send]);
-            if let Some((process, sequence)) =
-                operation.and_then(|operation| Some((operation.process, operation.sequence?)))
-            {
-                by_producer.entry(process).or_default().push((sequence, message));
+            let Some(send) = message.send.map(|send| &history.operations[send]) else { continue };
+            if let Some(sequence) = send.sequence {
+                let sent = by_producer.entry(send.process).or_default();
+                sent.push(SequencedMessage { sequence, message });
             }
         }
         for sent in by_producer.values_mut() {
-            sent.sort_unstable_by_key(|(sequence, _)| *sequence);
+            sent.sort_unstable_by_key(|message| message.sequence);
             check_gaps(history, key, sent, findings);
         }
     }
@@ -34,7 +38,7 @@ pub(super) fn check<'h>(
 fn check_gaps<'h>(
     history: &'h History,
     key: KeyId,
-    messages: &[(i32, &LogMessage<'h>)],
+    messages: &[SequencedMessage<'_, 'h>],
     findings: &mut AnomalyCollector<'h>,
 ) {
     let evidence_of = |message: &LogMessage<'_>| {
@@ -44,10 +48,11 @@ fn check_gaps<'h>(
     };
     // The last message known to be present, and the last one returned by the final polls, which
     // read everything before it.
-    let last = messages.iter().rposition(|(_, message)| evidence_of(message).is_some());
+    let last = messages.iter().rposition(|sent| evidence_of(sent.message).is_some());
     let last_read =
-        messages.iter().rposition(|(_, message)| message.in_final_poll && history.finished);
-    for (index, (_, message)) in messages.iter().enumerate() {
+        messages.iter().rposition(|sent| sent.message.in_final_poll && history.finished);
+
+    for (index, SequencedMessage { message, .. }) in messages.iter().enumerate() {
         let Some(send) = message.send.filter(|_| evidence_of(message).is_none()) else { continue };
         let rejected = matches!(history.operations[send].outcome, Outcome::Fail(_));
         if !rejected && message.record.is_some() {
@@ -55,7 +60,7 @@ fn check_gaps<'h>(
         }
         let later = if rejected { last } else { last_read };
         let Some(later) = later.filter(|later| *later > index) else { continue };
-        let (_, later) = messages[later];
+        let later = messages[later].message;
         let Some(observed_by) = evidence_of(later) else { continue };
         findings.add(AnomalyKind::SequenceGap, Some(key), &[send, observed_by], || {
             let labels = HistoryLabels(history);

@@ -3,7 +3,8 @@
 //! `dead-letter-spurious`, `share-stuck`, and `G1a` and `garbage-read` for delivered records.
 //!
 //! An `info` fetch may have used up an attempt, so delivery counts may have gaps. An `info`
-//! acknowledgement may or may not have taken effect: it can excuse a record, but never accuse one.
+//! acknowledgement may or may not have taken effect: it can explain what happened to a record, but
+//! is never evidence of an anomaly.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,8 +33,8 @@ enum EventKind<'h> {
     DeadLetter(&'h Delivery),
 }
 
-/// Checks a history. With transactions, it and `logs` must be the `read_committed` view. Returns
-/// `false` if it has share groups, but they delivered or acknowledged nothing.
+/// Checks a history. With transactions, `history` and `logs` must be the `read_committed` view.
+/// Returns `false` if the history has share groups, but they delivered or acknowledged nothing.
 pub(super) fn check<'h>(
     history: &'h History,
     logs: &[ObservedLog<'h>],
@@ -49,6 +50,7 @@ pub(super) fn check<'h>(
         });
         events_by_key.entry(key).or_default().extend(stored);
     }
+
     let mut is_exercised = false;
     for (key, mut events) in events_by_key {
         events.sort_by_key(|event| event.offset);
@@ -163,8 +165,8 @@ impl<'h> Record<'_, 'h> {
         self.possible().any(|(_, kind)| kind == wanted)
     }
 
-    /// Returns a successful acknowledgement of this type, unless one of the other type contradicts
-    /// it. That is a `double-ack`, and either may be the one that took effect.
+    /// Returns a successful acknowledgement of this type, unless there is also a successful
+    /// acknowledgement of the other type. That is a `double-ack`, and either may have taken effect.
     fn only_confirmed(&self, wanted: AcknowledgeType) -> Option<usize> {
         let (first, _) = self.confirmed().next()?;
         self.confirmed().all(|(_, kind)| kind == wanted).then_some(first)
@@ -198,13 +200,14 @@ impl<'h> Record<'_, 'h> {
             .filter(|send| matches!(self.history.operations[*send].outcome, Outcome::Fail(_)));
         let stored =
             self.log.first_placement_in(delivery.offset, delivery.offset.saturating_add(1));
-        let is_stored = stored.is_some_and(|at| self.log.messages[at.message].content == content);
+        let is_stored =
+            stored.is_some_and(|placement| self.log.messages[placement.message].content == content);
         if let Some(send) = failed_send {
             let text = "was delivered, but its send failed or was aborted";
             self.report(AnomalyKind::AbortedRead, &[send, read], text, findings);
-        } else if !is_stored && let Some((poll, _)) = self.log.first_poll_from(delivery.offset) {
+        } else if !is_stored && let Some(poll) = self.log.first_poll_from(delivery.offset) {
             let text = format!("was delivered as {}, unlike in the log", format_message(content));
-            self.report(AnomalyKind::GarbageRead, &[read, poll], &text, findings);
+            self.report(AnomalyKind::GarbageRead, &[read, poll.operation], &text, findings);
         }
     }
 

@@ -19,7 +19,8 @@ pub(super) fn mark_superseded(history: &History, log: &mut ObservedLog<'_>) {
     };
     for placement in log.placements.iter().rev() {
         if unobserved.is_some_and(|unobserved| unobserved > placement.offset) {
-            unplaced.drain(..).for_each(|(key, sent)| add(&mut later, key, sent));
+            // A record without an offset may be at the unobserved offset, above this placement.
+            unplaced.drain(..).for_each(|record| add(&mut later, record.key, record.sent_ns));
         }
         let message = &mut log.messages[placement.message];
         let (Some(record), Some(send)) = (message.record, message.send) else { continue };
@@ -30,14 +31,19 @@ pub(super) fn mark_superseded(history: &History, log: &mut ObservedLog<'_>) {
     }
 }
 
-/// Returns the key and send time of each record that may be in the log at an unknown offset.
-fn records_without_offset(history: &History, log: &ObservedLog<'_>) -> Vec<(u32, Nanos)> {
+struct UnplacedRecord {
+    key: u32,
+    sent_ns: Nanos,
+}
+
+/// Returns each record that may be in the log at an unknown offset.
+fn records_without_offset(history: &History, log: &ObservedLog<'_>) -> Vec<UnplacedRecord> {
     let placed: HashSet<usize> = log.placements.iter().map(|placement| placement.message).collect();
     let unplaced = log.messages.iter().enumerate().filter(|(id, _)| !placed.contains(id));
     let sent = unplaced.filter_map(|(_, message)| {
         let send = &history.operations[message.send?];
         let may_exist = !matches!(send.outcome, Outcome::Fail(_));
-        may_exist.then_some((message.record?.key, send.invoked_ns))
+        may_exist.then_some(UnplacedRecord { key: message.record?.key, sent_ns: send.invoked_ns })
     });
     sent.collect()
 }

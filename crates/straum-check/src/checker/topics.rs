@@ -30,9 +30,29 @@ struct AdminCall<'h> {
     index: usize,
     request: &'h AdminRequest,
     from_ns: Nanos,
-    /// The response time and error code. `None` if the request may take effect at any later time,
-    /// or never.
-    response: Option<(Nanos, i64)>,
+    /// `None` if the request may take effect at any later time, or never.
+    response: Option<AdminResponse>,
+}
+
+#[derive(Clone, Copy)]
+struct AdminResponse {
+    at_ns: Nanos,
+    code: i64,
+}
+
+/// A partial linearization. The order of its calls does not matter, only the resulting state.
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct PartialLinearization<'h> {
+    /// Whether each call is included.
+    is_linearized: Vec<bool>,
+    topic: TopicState<'h>,
+}
+
+/// The time by which an operation must have taken effect.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Deadline {
+    at_ns: Nanos,
+    operation: usize,
 }
 
 enum LinearizationResult {
@@ -64,7 +84,8 @@ pub(super) fn check<'h>(history: &'h History, findings: &mut AnomalyCollector<'h
                 findings.add(AnomalyKind::NonlinearizableTopic, None, &evidence, || {
                     let op_label = HistoryLabels(history).format_operation(stuck);
                     format!(
-                        "topic {topic:?}: no linearization of its requests explains the response to {op_label}"
+                        "topic {topic:?}: no linearization of its requests explains the response \
+                         to {op_label}"
                     )
                 });
             }
@@ -78,8 +99,10 @@ impl<'h> AdminCall<'h> {
     fn new(history: &History, index: usize, request: &'h AdminRequest) -> Option<Self> {
         let operation = &history.operations[index];
         let response = match &operation.outcome {
-            Outcome::Ok => Some((operation.completed_ns, 0)),
-            Outcome::Fail(error) => Some((operation.completed_ns, error.code)),
+            Outcome::Ok => Some(AdminResponse { at_ns: operation.completed_ns, code: 0 }),
+            Outcome::Fail(error) => {
+                Some(AdminResponse { at_ns: operation.completed_ns, code: error.code })
+            }
             Outcome::Info(_) if request.is_read() => return None,
             Outcome::Info(_) => None,
         };
@@ -93,7 +116,7 @@ impl<'h> AdminCall<'h> {
 
     /// Returns whether the request is a read or was rejected.
     fn changes_nothing(&self) -> bool {
-        self.request.is_read() || self.response.is_some_and(|(_, code)| code != 0)
+        self.request.is_read() || self.response.is_some_and(|response| response.code != 0)
     }
 
     /// Applies the request to the model. Returns `None` if the model's response differs from the
@@ -131,7 +154,7 @@ impl<'h> AdminCall<'h> {
             }
         };
         // An indeterminate request that was rejected is equivalent to one that never ran.
-        let expected = self.response.map_or(0, |(_, code)| code);
+        let expected = self.response.map_or(0, |response| response.code);
         (i64::from(code) == expected).then_some(after)
     }
 }
@@ -148,18 +171,22 @@ fn oldest_visible_time(history: &History, read: &Operation) -> Nanos {
 }
 
 fn search_linearization(calls: &[AdminCall<'_>]) -> LinearizationResult {
-    // A partial linearization is identified by its set of calls and the resulting state.
-    let mut stack = vec![(vec![false; calls.len()], None)];
+    let mut stack =
+        vec![PartialLinearization { is_linearized: vec![false; calls.len()], topic: None }];
     let mut explored = HashSet::new();
-    let mut furthest = (0, 0);
-    while let Some((linearized, topic)) = stack.pop() {
-        let pending = || calls.iter().enumerate().filter(|(index, _)| !linearized[*index]);
-        let responses = pending().filter_map(|(_, call)| Some((call.response?.0, call.index)));
-        let Some((deadline_ns, next_index)) = responses.min() else {
+    let mut furthest = Deadline::default();
+    while let Some(PartialLinearization { is_linearized, topic }) = stack.pop() {
+        let pending = || calls.iter().enumerate().filter(|(index, _)| !is_linearized[*index]);
+        let deadlines = pending().filter_map(|(_, call)| {
+            Some(Deadline { at_ns: call.response?.at_ns, operation: call.index })
+        });
+        let Some(deadline) = deadlines.min() else {
             return LinearizationResult::Linearizable;
         };
-        furthest = furthest.max((deadline_ns, next_index));
-        let possible = pending().filter(|(_, call)| call.from_ns <= deadline_ns);
+        furthest = furthest.max(deadline);
+
+        // The next call must have started before the earliest pending response.
+        let possible = pending().filter(|(_, call)| call.from_ns <= deadline.at_ns);
         let mut next: Vec<_> =
             possible.filter_map(|(index, call)| Some((index, call.apply(&topic)?))).collect();
         // A call that changes nothing does not constrain the order of the others, so there is no
@@ -167,16 +194,17 @@ fn search_linearization(calls: &[AdminCall<'_>]) -> LinearizationResult {
         if let Some(position) = next.iter().position(|(index, _)| calls[*index].changes_nothing()) {
             next = vec![next.swap_remove(position)];
         }
+
         for (index, topic) in next {
-            let mut linearized = linearized.clone();
-            linearized[index] = true;
-            if explored.insert((linearized.clone(), topic.clone())) {
-                stack.push((linearized, topic));
+            let mut extended = PartialLinearization { is_linearized: is_linearized.clone(), topic };
+            extended.is_linearized[index] = true;
+            if explored.insert(extended.clone()) {
+                stack.push(extended);
             }
         }
         if explored.len() > MAX_EXPLORED {
             return LinearizationResult::LimitReached;
         }
     }
-    LinearizationResult::StuckAt(furthest.1)
+    LinearizationResult::StuckAt(furthest.operation)
 }

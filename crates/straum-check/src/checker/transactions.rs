@@ -46,6 +46,7 @@ pub(super) fn check<'h>(
         };
         transactions.entry(transaction).or_default().push(sent);
     }
+
     for (transaction, end) in views::transaction_ends(history) {
         let sent = transactions.get(&transaction).map_or(&[][..], Vec::as_slice);
         if end.action == (Action::EndTransaction { commits: true }) {
@@ -53,6 +54,7 @@ pub(super) fn check<'h>(
             check_atomicity(history, end, sent, logs, findings);
         }
     }
+
     let mut outputs: HashMap<u64, Vec<TransactionalSend>> = HashMap::new();
     for sent in transactions.into_values().flatten() {
         if let Some(original) = sent.copy_of {
@@ -149,11 +151,12 @@ fn check_duplicate_output<'h>(
         else {
             continue;
         };
-        findings.add(AnomalyKind::DuplicateOutput, Some(first_copy.key), &[first_poll, second_poll], || {
+        let evidence = [first_poll, second_poll];
+        findings.add(AnomalyKind::DuplicateOutput, Some(first_copy.key), &evidence, || {
             let labels = HistoryLabels(history);
             format!(
-                "{}: messages {} and {} are both copies of message {original} (ops {} and {}), and polls returned \
-                 both ({}; {})",
+                "{}: messages {} and {} are both copies of message {original} (ops {} and {}), \
+                 and polls returned both ({}; {})",
                 labels.format_key(first_copy.key),
                 first_copy.value,
                 second_copy.value,
@@ -194,7 +197,8 @@ fn check_missing_output<'h>(
             findings.add(AnomalyKind::MissingOutput, Some(key), &[poll, final_fetch], || {
                 let labels = HistoryLabels(history);
                 format!(
-                    "{}: message {value} at offset {} ({}) has no committed copy, but offset {end} is committed ({})",
+                    "{}: message {value} at offset {} ({}) has no committed copy, but offset \
+                     {end} is committed ({})",
                     labels.format_key(key),
                     placement.offset,
                     labels.format_operation(poll),

@@ -72,6 +72,11 @@ enum StdioPipe {
     Stderr,
 }
 
+struct NodePipe {
+    node: usize,
+    pipe: StdioPipe,
+}
+
 impl ProcessCluster {
     /// Creates a cluster of `count` nodes, all down. A relative `program` is resolved against the
     /// current directory, although the nodes run in the system's temporary directory.
@@ -115,7 +120,7 @@ impl ProcessCluster {
 
     /// Blocks until a pipe is ready or `deadline` passes, and returns the ready pipes. Returns
     /// `None` if interrupted by a signal.
-    fn poll_pipes(&self, deadline: Nanos) -> io::Result<Option<Vec<(usize, StdioPipe)>>> {
+    fn poll_pipes(&self, deadline: Nanos) -> io::Result<Option<Vec<NodePipe>>> {
         let (pipes, mut fds) = self.poll_set();
         let timeout = Duration::from_nanos(deadline.saturating_sub(self.elapsed()));
         let timeout = Timespec::try_from(timeout).map_err(io::Error::other)?;
@@ -129,21 +134,21 @@ impl ProcessCluster {
     }
 
     /// Returns the pipes to wait on and their `poll(2)` descriptors, in the same order.
-    fn poll_set(&self) -> (Vec<(usize, StdioPipe)>, Vec<PollFd<'_>>) {
+    fn poll_set(&self) -> (Vec<NodePipe>, Vec<PollFd<'_>>) {
         let mut pipes = Vec::new();
         let mut fds = Vec::new();
         for (node, slot) in self.slots.iter().enumerate() {
             let Some(process) = &slot.process else { continue };
             if let Some(stdin) = process.stdin.blocked_pipe() {
-                pipes.push((node, StdioPipe::Stdin));
+                pipes.push(NodePipe { node, pipe: StdioPipe::Stdin });
                 fds.push(PollFd::new(stdin, PollFlags::OUT));
             }
             if let Some(stdout) = &process.stdout {
-                pipes.push((node, StdioPipe::Stdout));
+                pipes.push(NodePipe { node, pipe: StdioPipe::Stdout });
                 fds.push(PollFd::new(stdout, PollFlags::IN));
             }
             if let Some(stderr) = &process.stderr {
-                pipes.push((node, StdioPipe::Stderr));
+                pipes.push(NodePipe { node, pipe: StdioPipe::Stderr });
                 fds.push(PollFd::new(stderr, PollFlags::IN));
             }
         }
@@ -274,7 +279,7 @@ impl Cluster for ProcessCluster {
         loop {
             self.flush_stdin()?;
             let Some(ready) = self.poll_pipes(self.next_wakeup(deadline))? else { return Ok(()) };
-            for (node, pipe) in ready {
+            for NodePipe { node, pipe } in ready {
                 self.handle_ready_pipe(node, pipe, events)?;
             }
             self.reap_exited(events)?;

@@ -39,6 +39,13 @@ struct NodeSlot {
     queued: Vec<Vec<u8>>,
 }
 
+/// A timer of a node, ordered by its time.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Timer {
+    due: Nanos,
+    node: usize,
+}
+
 impl SimulatedCluster {
     /// Creates a cluster of `count` nodes, all down. `node_factory` is called with a node's index
     /// each time that node starts.
@@ -59,11 +66,11 @@ impl SimulatedCluster {
         self.pending.extend(out.into_iter().map(|line| NodeEvent::Line { node, line }));
     }
 
-    /// Returns the earliest timer of any running node, and that node's index.
-    fn next_timer(&self) -> Option<(Nanos, usize)> {
+    /// Returns the earliest timer of any running node.
+    fn next_timer(&self) -> Option<Timer> {
         let timers = self.slots.iter().enumerate().filter_map(|(node, slot)| {
             let running = slot.node.as_ref().filter(|_| !slot.paused)?;
-            Some((running.next_timer()?, node))
+            Some(Timer { due: running.next_timer()?, node })
         });
         timers.min()
     }
@@ -110,7 +117,8 @@ impl Cluster for SimulatedCluster {
     fn wait(&mut self, deadline: Nanos, events: &mut Vec<NodeEvent>) -> io::Result<()> {
         let deadline = deadline.max(self.now);
         while self.pending.is_empty() {
-            let Some((due, node)) = self.next_timer().filter(|(due, _)| *due <= deadline) else {
+            let Some(Timer { due, node }) = self.next_timer().filter(|timer| timer.due <= deadline)
+            else {
                 self.now = deadline;
                 break;
             };

@@ -16,7 +16,9 @@ pub(crate) fn derive_rng(seed: u64, number: u64) -> Rng {
 /// The times at which each kind of fault starts and heals. Kinds are independent of each other, and
 /// the seed determines all times.
 #[derive(Debug)]
-pub(crate) struct FaultTimetable<K>(Vec<TimetableEntry<K>>);
+pub(crate) struct FaultTimetable<K> {
+    entries: Vec<TimetableEntry<K>>,
+}
 
 /// The next start or heal of one kind of fault.
 #[derive(Debug)]
@@ -36,17 +38,17 @@ impl<K> FaultTimetable<K> {
             entry.schedule_next(interval);
             entry
         };
-        Self(kinds.into_iter().map(entry).collect())
+        Self { entries: kinds.into_iter().map(entry).collect() }
     }
 
     pub(crate) fn next_due(&self) -> Option<Nanos> {
-        self.0.iter().map(|entry| entry.due_ns).min()
+        self.entries.iter().map(|entry| entry.due_ns).min()
     }
 
     /// Toggles and returns the next fault that is due. The caller must then call `schedule_next` on
     /// it.
     pub(crate) fn toggle_next_due(&mut self, now: Nanos) -> Option<&mut TimetableEntry<K>> {
-        let due = self.0.iter_mut().filter(|entry| entry.due_ns <= now);
+        let due = self.entries.iter_mut().filter(|entry| entry.due_ns <= now);
         let entry = due.min_by_key(|entry| entry.due_ns)?;
         entry.is_active = !entry.is_active;
         Some(entry)

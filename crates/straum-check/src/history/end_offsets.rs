@@ -14,7 +14,9 @@ pub(crate) struct ObservedEndOffset {
 }
 
 /// The observed end offsets of each log, ascending in both time and offset.
-pub(crate) struct EndOffsetTimeline(Vec<Vec<ObservedEndOffset>>);
+pub(crate) struct EndOffsetTimeline {
+    by_key: Vec<Vec<ObservedEndOffset>>,
+}
 
 impl EndOffsetTimeline {
     /// Collects the end offsets that `extract` returns for each successful operation.
@@ -38,19 +40,19 @@ impl EndOffsetTimeline {
                 }
             }
         }
-        Self(by_key)
+        Self { by_key }
     }
 
     /// Returns the highest end offset observed before `time`.
     pub(crate) fn latest_before(&self, key: KeyId, time: Nanos) -> Option<ObservedEndOffset> {
-        let ends = &self.0[key as usize];
+        let ends = &self.by_key[key as usize];
         let count = ends.partition_point(|end| end.observed_ns < time);
         ends[..count].last().copied()
     }
 
     /// Returns the first observed end offset above `offset`.
     pub(crate) fn first_above(&self, key: KeyId, offset: Offset) -> Option<ObservedEndOffset> {
-        let ends = &self.0[key as usize];
+        let ends = &self.by_key[key as usize];
         ends.get(ends.partition_point(|end| end.offset <= offset)).copied()
     }
 }

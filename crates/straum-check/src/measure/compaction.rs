@@ -21,7 +21,8 @@ pub(super) fn measure_compaction(history: &History) -> Option<CompactionStats> {
     let mut logs: HashSet<KeyId> = HashSet::new();
     let mut observed: HashSet<(KeyId, Offset)> = HashSet::new();
     let mut remaining: HashSet<(KeyId, Offset)> = HashSet::new();
-    for operation in history.operations.iter().filter(|op| op.outcome == Outcome::Ok) {
+    for operation in history.operations.iter().filter(|operation| operation.outcome == Outcome::Ok)
+    {
         match &operation.action {
             Action::Send { key, offset: Some(offset), record: Some(_), .. } => {
                 logs.insert(*key);

@@ -34,12 +34,7 @@ pub(super) struct PollLag {
 pub(super) fn poll_lags(history: &History) -> Vec<PollLag> {
     let end_offsets = EndOffsetTimeline::new(history, Operation::message_end_offsets);
     let polls = history.operations.iter().enumerate().filter(|(_, operation)| !operation.is_final);
-    polls
-        .filter_map(|(index, operation)| {
-            let (lag_ns, key) = most_lagging_key(&end_offsets, operation)?;
-            Some(PollLag { operation: index, key, lag_ns })
-        })
-        .collect()
+    polls.filter_map(|(index, operation)| poll_lag(&end_offsets, index, operation)).collect()
 }
 
 /// Returns the highest lag, or `None` if no poll lagged.
@@ -52,21 +47,27 @@ pub(super) fn worst_lag(history: &History, lags: &[PollLag]) -> Option<WorstLag>
     })
 }
 
-fn most_lagging_key(end_offsets: &EndOffsetTimeline, poll: &Operation) -> Option<(Nanos, KeyId)> {
+/// Returns the lag of an operation on its most lagging key, if it is a successful poll.
+fn poll_lag(end_offsets: &EndOffsetTimeline, index: usize, poll: &Operation) -> Option<PollLag> {
     let Action::Poll { from, messages } = &poll.action else { return None };
     if poll.outcome != Outcome::Ok {
         return None;
     }
-    let lags = from.iter().map(|&(key, requested)| {
+    let lag_on = |key: KeyId, requested: Offset| {
         let polled =
             messages.iter().filter(|(log_key, _)| *log_key == key).flat_map(|(_, polled)| polled);
         let position =
             polled.map(|(offset, _)| offset.saturating_add(1)).fold(requested, Offset::max);
         if requested == 0 && position > 0 {
-            return (0, key); // Reading from the beginning, like the final polls.
+            return 0; // Reading from the beginning, like the final polls.
         }
         let missed = end_offsets.first_above(key, position);
-        (missed.map_or(0, |end| poll.invoked_ns.saturating_sub(end.observed_ns)), key)
+        missed.map_or(0, |end| poll.invoked_ns.saturating_sub(end.observed_ns))
+    };
+    let lags = from.iter().map(|&(key, requested)| PollLag {
+        operation: index,
+        key,
+        lag_ns: lag_on(key, requested),
     });
-    lags.max()
+    lags.max_by_key(|lag| (lag.lag_ns, lag.key))
 }

@@ -58,6 +58,7 @@ pub(super) fn request_latency(operation: &Operation) -> Option<Nanos> {
 
 /// Returns the nearest-rank percentile, or `None` if there are no samples.
 pub(super) fn percentile_ms(sorted: &[Nanos], percent: usize) -> Option<f64> {
+    debug_assert!(sorted.is_sorted());
     let rank = (sorted.len() * percent).div_ceil(100);
     sorted.get(rank.saturating_sub(1)).map(|latency| to_millis(*latency))
 }

@@ -21,7 +21,8 @@ pub(super) fn measure_loss(history: &History) -> Option<MessageLoss> {
     let mut acknowledged = Vec::new();
     let mut deleted = HashSet::<KeyId>::new();
     let mut remaining: HashSet<u64> = HashSet::new();
-    for operation in history.operations.iter().filter(|op| op.outcome == Outcome::Ok) {
+    for operation in history.operations.iter().filter(|operation| operation.outcome == Outcome::Ok)
+    {
         match &operation.action {
             Action::Send { key, value, record: None, .. } => acknowledged.push((*key, *value)),
             Action::Delete { keys } => deleted.extend(keys),

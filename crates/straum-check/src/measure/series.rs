@@ -5,8 +5,11 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use super::lag::PollLag;
-use super::{OperationKind, last_completion_time, latency, to_f64, to_millis, workload_requests};
-use crate::history::{History, Outcome};
+use super::{
+    OperationKind, OutcomeCounts, last_completion_time, latency, to_f64, to_millis,
+    workload_requests,
+};
+use crate::history::History;
 use crate::time::{MILLISECOND, Nanos, to_seconds};
 
 /// Maximum number of buckets.
@@ -101,19 +104,18 @@ impl TimeBuckets {
 }
 
 fn rate_series(history: &History, buckets: &TimeBuckets) -> RateSeries {
-    let mut counts = [vec![0; buckets.count], vec![0; buckets.count], vec![0; buckets.count]];
+    let mut by_bucket = vec![OutcomeCounts::default(); buckets.count];
     for operation in workload_requests(history) {
-        let outcome = match operation.outcome {
-            Outcome::Ok => 0,
-            Outcome::Fail(_) => 1,
-            Outcome::Info(_) => 2,
-        };
-        counts[outcome][buckets.index_of(operation.completed_ns)] += 1;
+        by_bucket[buckets.index_of(operation.completed_ns)].add(&operation.outcome);
     }
-    let [ok_per_s, fail_per_s, info_per_s] = counts.map(|counts| {
-        counts.iter().enumerate().map(|(i, &count)| to_f64(count) / buckets.width_s(i)).collect()
-    });
-    RateSeries { ok_per_s, fail_per_s, info_per_s }
+    let mut rates = RateSeries::default();
+    for (index, counts) in by_bucket.into_iter().enumerate() {
+        let width_s = buckets.width_s(index);
+        rates.ok_per_s.push(to_f64(counts.ok) / width_s);
+        rates.fail_per_s.push(to_f64(counts.fail) / width_s);
+        rates.info_per_s.push(to_f64(counts.info) / width_s);
+    }
+    rates
 }
 
 fn latency_series_by_kind(

@@ -10,6 +10,14 @@ use serde_json::value::RawValue;
 use super::{Address, Envelope};
 use crate::history::ProtocolRule;
 
+/// The way in which a node's message violates the protocol.
+#[derive(Debug)]
+pub(crate) struct ProtocolError {
+    pub(crate) rule: ProtocolRule,
+    /// A description for the node's developer.
+    pub(crate) text: String,
+}
+
 /// Parses one line of a node's output, without its newline.
 ///
 /// The line must be an object with exactly the fields `src`, `dest` and `body`, plus an optional
@@ -18,7 +26,7 @@ use crate::history::ProtocolRule;
 ///
 /// # Errors
 /// Returns the protocol rule that the line violates, and a description.
-pub(crate) fn parse_line(node: u32, line: &[u8]) -> Result<Envelope, (ProtocolRule, String)> {
+pub(crate) fn parse_line(node: u32, line: &[u8]) -> Result<Envelope, ProtocolError> {
     let parts = serde_json::from_slice(line).map_err(|error| error.to_string());
     let parts: RawEnvelope = match parts {
         // serde also reads a struct from an array.
@@ -28,32 +36,33 @@ pub(crate) fn parse_line(node: u32, line: &[u8]) -> Result<Envelope, (ProtocolRu
     let src = Address::Node(node);
     if parts.src.address != Some(src) {
         let text = format!("src is {}, but {src} wrote the line", parts.src.describe(line, "src"));
-        return Err((ProtocolRule::MalformedEnvelope, text));
+        return Err(ProtocolError { rule: ProtocolRule::MalformedEnvelope, text });
     }
     let Some(dest) = parts.dest.address else {
         let text =
             format!("dest is {}, which is not a valid address", parts.dest.describe(line, "dest"));
-        return Err((ProtocolRule::UnknownDestination, text));
+        return Err(ProtocolError { rule: ProtocolRule::UnknownDestination, text });
     };
     Ok(Envelope { src, dest, body: parts.body.into(), incarnation: 0 })
 }
 
 /// Classifies a line that failed to parse. Text that is not a JSON object violates a different rule
 /// than an object with invalid fields, regardless of where parsing stopped.
-fn classify_invalid_line(line: &[u8], error: String) -> (ProtocolRule, String) {
+fn classify_invalid_line(line: &[u8], error: String) -> ProtocolError {
+    let not_json = |text| ProtocolError { rule: ProtocolRule::NotJson, text };
     let Ok(text) = str::from_utf8(line) else {
-        return (ProtocolRule::NotJson, "the line is not UTF-8".to_owned());
+        return not_json("the line is not UTF-8".to_owned());
     };
     if text.trim().is_empty() {
-        return (ProtocolRule::NotJson, "the line is blank".to_owned());
+        return not_json("the line is blank".to_owned());
     }
     if let Err(error) = serde_json::from_str::<&RawValue>(text) {
-        return (ProtocolRule::NotJson, format!("the line is not JSON: {error}"));
+        return not_json(format!("the line is not JSON: {error}"));
     }
     if !text.trim_start().starts_with('{') {
-        return (ProtocolRule::NotJson, "the line is JSON, but not an object".to_owned());
+        return not_json("the line is JSON, but not an object".to_owned());
     }
-    (ProtocolRule::MalformedEnvelope, error)
+    ProtocolError { rule: ProtocolRule::MalformedEnvelope, text: error }
 }
 
 #[derive(Deserialize)]
@@ -133,6 +142,7 @@ pub(super) fn body_type(body: &str) -> Option<&str> {
         #[serde(borrow, rename = "type")]
         kind: &'a RawValue,
     }
+    // Most bodies begin with their type, which can then be found without parsing them.
     if let Some(rest) = body.strip_prefix("{\"type\":\"") {
         let end = memchr::memchr2(b'"', b'\\', rest.as_bytes())?;
         if rest.as_bytes()[end] == b'"' {
@@ -148,7 +158,7 @@ mod tests {
     use super::*;
     use crate::network::Service;
 
-    fn expect_parse_error(line: &[u8]) -> (ProtocolRule, String) {
+    fn expect_parse_error(line: &[u8]) -> ProtocolError {
         parse_line(0, line).unwrap_err()
     }
 
@@ -175,7 +185,7 @@ mod tests {
             (br#"["n0","c1",{}]"#, "not an object"),
             (b"5", "not an object"),
         ] {
-            let (rule, text) = expect_parse_error(line);
+            let ProtocolError { rule, text } = expect_parse_error(line);
             assert_eq!(rule, ProtocolRule::NotJson, "{text}");
             assert!(text.contains(expected), "{text}");
         }
@@ -199,7 +209,7 @@ mod tests {
             (br#"{"src":"n0","src":"n0","dest":"c1","body":{}}"#, "src"),
             (br#"{"src":"n0","dest":"c1","body":{},"body":{}}"#, "body"),
         ] {
-            let (rule, text) = expect_parse_error(line);
+            let ProtocolError { rule, text } = expect_parse_error(line);
             assert_eq!(rule, ProtocolRule::MalformedEnvelope, "{text}");
             assert!(text.contains(expected), "{text}");
         }
@@ -207,7 +217,8 @@ mod tests {
 
     #[test]
     fn invalid_dest_violates_unknown_destination_rule() {
-        let (rule, text) = expect_parse_error(br#"{"src":"n0","dest":"n01","body":{}}"#);
+        let ProtocolError { rule, text } =
+            expect_parse_error(br#"{"src":"n0","dest":"n01","body":{}}"#);
         assert_eq!(rule, ProtocolRule::UnknownDestination);
         assert!(text.contains("\"n01\""), "{text}");
     }

@@ -38,9 +38,16 @@ pub(crate) struct Network {
     /// The sequence number of the next message.
     next_sequence: u64,
     /// The partitioned node pairs, stored in both directions.
-    blocked_pairs: HashSet<(u32, u32)>,
+    blocked_pairs: HashSet<Route>,
     counts: MessageCounts,
     trace: Vec<TracedMessage>,
+}
+
+/// The direction from one node to another.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct Route {
+    src: u32,
+    dest: u32,
 }
 
 /// An in-flight message, ordered by arrival time and then by send order.
@@ -193,7 +200,7 @@ impl Network {
     fn is_partitioned(&self, envelope: &Envelope) -> bool {
         match (envelope.src, envelope.dest) {
             (Address::Node(src), Address::Node(dest)) => {
-                !self.blocked_pairs.is_empty() && self.blocked_pairs.contains(&(src, dest))
+                !self.blocked_pairs.is_empty() && self.blocked_pairs.contains(&Route { src, dest })
             }
             _ => false,
         }
@@ -202,7 +209,8 @@ impl Network {
     /// Blocks traffic between two nodes in both directions. A node can always reach itself.
     fn partition_pair(&mut self, first: u32, second: u32) {
         if first != second {
-            self.blocked_pairs.extend([(first, second), (second, first)]);
+            self.blocked_pairs
+                .extend([Route { src: first, dest: second }, Route { src: second, dest: first }]);
         }
     }
 

@@ -6,6 +6,7 @@ pub(super) mod rate;
 mod scale;
 
 use std::fmt::Write;
+use std::ops::Range;
 
 use serde_json::json;
 
@@ -13,7 +14,7 @@ use self::scale::{Scale, Unit, format_trimmed, nice_tick_step, tick_values};
 use super::formatting::format_timestamp;
 use super::html::escape;
 use crate::history::Fault;
-use crate::time::{Nanos, SECOND, from_seconds, to_seconds};
+use crate::time::{MILLISECOND, Nanos, from_seconds, to_seconds};
 
 const WIDTH: f64 = 580.0;
 const HEIGHT: f64 = 236.0;
@@ -22,6 +23,18 @@ const RIGHT: f64 = 572.0;
 const TOP: f64 = 24.0;
 /// The y coordinate of the horizontal axis.
 const BOTTOM: f64 = 208.0;
+
+/// The gap between two bars, and the least width of a bar.
+const BAR_GAP: f64 = 0.4;
+/// The least width of a fault's band, so that a short fault remains visible.
+const MIN_FAULT_WIDTH: f64 = 2.0;
+/// How far a label is moved down to center it on a y coordinate.
+const LABEL_BASELINE_SHIFT: f64 = 4.0;
+/// The distances of the tick labels from the vertical and from the horizontal axis.
+const VALUE_LABEL_GAP: f64 = 7.0;
+const TIME_LABEL_GAP: f64 = 18.0;
+/// The most intervals between ticks on the horizontal axis.
+const MAX_TIME_INTERVALS: f64 = 6.0;
 
 /// Maximum number of faults shaded in a chart.
 const MAX_SHADED_FAULTS: usize = 300;
@@ -40,6 +53,11 @@ struct Plot<'a> {
     bucket_ms: u64,
 }
 
+struct Bar {
+    left: f64,
+    width: f64,
+}
+
 impl Plot<'_> {
     /// Returns the x coordinate of a time.
     fn time_to_x(&self, at: Nanos) -> f64 {
@@ -47,11 +65,23 @@ impl Plot<'_> {
     }
 
     /// Returns the x coordinates of a bucket's start and end.
-    fn bucket_x_range(&self, index: usize, count: usize) -> (f64, f64) {
-        let bucket = self.bucket_ms * crate::time::MILLISECOND;
+    fn bucket_x_range(&self, index: usize, count: usize) -> Range<f64> {
+        let bucket = self.bucket_ms * MILLISECOND;
         let from = bucket * index as u64;
         let to = if index + 1 == count { self.end.max(from + bucket) } else { from + bucket };
-        (self.time_to_x(from), self.time_to_x(to))
+        self.time_to_x(from)..self.time_to_x(to)
+    }
+
+    /// Returns the x coordinate of a bucket's middle.
+    fn bucket_x_middle(&self, index: usize, count: usize) -> f64 {
+        let range = self.bucket_x_range(index, count);
+        f64::midpoint(range.start, range.end)
+    }
+
+    /// Returns the position of a bucket's bar, which leaves a gap before the next bar.
+    fn bar(&self, index: usize, count: usize) -> Bar {
+        let Range { start, end } = self.bucket_x_range(index, count);
+        Bar { left: start, width: (end - start - BAR_GAP).max(BAR_GAP) }
     }
 
     /// Returns the y coordinate of a value.
@@ -85,18 +115,18 @@ impl Plot<'_> {
                 svg,
                 "<path class=\"grid\" d=\"M{LEFT} {y:.1}H{RIGHT}\"/>\
                  <text class=\"tick\" x=\"{:.1}\" y=\"{:.1}\" text-anchor=\"end\">{}</text>",
-                LEFT - 7.0,
-                y + 4.0,
+                LEFT - VALUE_LABEL_GAP,
+                y + LABEL_BASELINE_SHIFT,
                 self.unit.format_tick(tick)
             );
         }
         let end_s = to_seconds(self.end);
-        for tick in tick_values(nice_tick_step(end_s / 6.0), end_s) {
+        for tick in tick_values(nice_tick_step(end_s / MAX_TIME_INTERVALS), end_s) {
             let x = self.time_to_x(from_seconds(tick));
             let _ = write!(
                 svg,
                 "<text class=\"tick\" x=\"{x:.1}\" y=\"{:.1}\" text-anchor=\"middle\">{} s</text>",
-                BOTTOM + 18.0,
+                BOTTOM + TIME_LABEL_GAP,
                 format_trimmed(tick)
             );
         }
@@ -109,7 +139,7 @@ impl Plot<'_> {
         for fault in self.faults.iter().take(MAX_SHADED_FAULTS) {
             let until = fault.until_ns.unwrap_or(self.end);
             let from = self.time_to_x(fault.from_ns);
-            let width = (self.time_to_x(until) - from).max(2.0);
+            let width = (self.time_to_x(until) - from).max(MIN_FAULT_WIDTH);
             let _ = write!(
                 svg,
                 "<g class=\"fault {}\"><title>{}</title>\
@@ -171,8 +201,7 @@ fn line_path(plot: &Plot<'_>, values: &[Option<f64>]) -> String {
             pen_down = false;
             continue;
         };
-        let (from, to) = plot.bucket_x_range(index, values.len());
-        let x = f64::midpoint(from, to);
+        let x = plot.bucket_x_middle(index, values.len());
         let y = plot.value_to_y(*value);
         let command = if pen_down { "L" } else { "M" };
         // A zero-length segment with round caps makes an isolated point visible.
@@ -184,12 +213,13 @@ fn line_path(plot: &Plot<'_>, values: &[Option<f64>]) -> String {
 
 /// Returns the end of the time axis, which all charts share.
 fn time_axis_end(elapsed_ns: Nanos, bucket_ms: u64, count: usize) -> Nanos {
-    elapsed_ns.max(bucket_ms * crate::time::MILLISECOND * count as u64).max(SECOND / 1_000)
+    elapsed_ns.max(bucket_ms * MILLISECOND * count as u64).max(MILLISECOND)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::time::SECOND;
 
     #[test]
     fn every_fault_kind_has_its_own_color() {

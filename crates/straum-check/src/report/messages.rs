@@ -28,8 +28,9 @@ pub(super) fn render_server_messages<'a>(
     }
     let rows: String = indexes.into_iter().map(|index| render_row(&run.trace[index])).collect();
     format!(
-        "<details open><summary>Server messages during these operations</summary><div class=\"scroll\">\
-         <table class=\"evidence\"><thead><tr><th>sent</th><th>latency</th><th>route</th>\
+        "<details open><summary>Server messages during these operations</summary>\
+         <div class=\"scroll\"><table class=\"evidence\">\
+         <thead><tr><th>sent</th><th>latency</th><th>route</th>\
          <th>message</th></tr></thead><tbody>{rows}</tbody></table></div></details>"
     )
 }

@@ -10,6 +10,12 @@ const MAX_LISTED: usize = 6;
 /// Maximum length of a node's error text, in characters.
 const MAX_ERROR_CHARS: usize = 120;
 
+/// Maximum length of a message that no client sent, in characters.
+const MAX_FOREIGN_CHARS: usize = 40;
+
+/// Maximum length of a key's name, in characters.
+const MAX_KEY_CHARS: usize = 32;
+
 /// Formats the request: `send 41 to key 3`. If it includes the key `focus`, other keys are omitted.
 pub(super) fn format_request(
     history: &History,
@@ -60,7 +66,7 @@ pub(super) fn format_request(
         Action::Share(ShareAction::Acquire(_)) => "ShareFetch".to_owned(),
         Action::Share(ShareAction::Acknowledge { key, offsets }) => {
             let offsets: Vec<_> =
-                offsets.iter().map(|(at, kind)| format!("{kind:?}@{at}")).collect();
+                offsets.iter().map(|(offset, kind)| format!("{kind:?}@{offset}")).collect();
             format!("{} for {}", join_truncated(&offsets, " "), format_key(history, *key))
         }
         Action::Share(ShareAction::Lag(_)) => "DescribeShareGroupOffsets".to_owned(),
@@ -150,7 +156,7 @@ pub(super) fn format_polled_messages(
     let keys: Vec<String> = selected
         .map(|(key, polled)| {
             let ranges: Vec<String> = polled
-                .chunk_by(|a, b| a.0.checked_add(1) == Some(b.0))
+                .chunk_by(|(previous, _), (next, _)| previous.checked_add(1) == Some(*next))
                 .map(format_message_range)
                 .collect();
             format!("{}: {}", format_key(history, *key), join_truncated(&ranges, " | "))
@@ -173,7 +179,7 @@ fn format_message_range(messages: &[(Offset, Message)]) -> String {
 fn format_message((offset, message): &(Offset, Message)) -> String {
     match message {
         Message::Value(value) => format!("{value}@{offset}"),
-        Message::Foreign(json) => format!("{}@{offset}", truncate(json, 40)),
+        Message::Foreign(json) => format!("{}@{offset}", truncate(json, MAX_FOREIGN_CHARS)),
     }
 }
 
@@ -197,7 +203,7 @@ pub(super) fn format_offsets(
 /// Formats a key: `key 3` for a Maelstrom log, `topic/partition` for a broker's.
 pub(super) fn format_key(history: &History, key: KeyId) -> String {
     let name = history.keys.get(key as usize).map_or("?", String::as_str);
-    let short = truncate(name, 32);
+    let short = truncate(name, MAX_KEY_CHARS);
     if name.contains('/') { short } else { format!("key {short}") }
 }
 

@@ -19,6 +19,12 @@ const MAX_LISTED: usize = 20;
 /// Maximum number of characters shown from a node's stderr.
 const MAX_STDERR_CHARS: usize = 8_000;
 
+/// Maximum lengths, in characters: of a key in a tile, of a violation's description, and of other
+/// text in a table.
+const MAX_KEY_CHARS: usize = 16;
+const MAX_VIOLATION_CHARS: usize = 300;
+const MAX_CELL_CHARS: usize = 200;
+
 /// Number of stderr lines shown for a crashed node.
 const CRASH_STDERR_LINES: usize = 12;
 
@@ -30,7 +36,7 @@ pub(super) fn render_html(run: &FinishedRun<'_>) -> String {
          <title>{} - straum-check</title><style>{}</style></head>\n<body><main>\n\
          {}{}{}{}{}{}{}{}</main>\n<div id=\"tooltip\" hidden></div>\
          <script>{}</script></body></html>\n",
-        verdict_label(run).1,
+        verdict_label(run),
         include_str!("page.css"),
         render_header(run),
         render_tiles(run),
@@ -44,18 +50,19 @@ pub(super) fn render_html(run: &FinishedRun<'_>) -> String {
     )
 }
 
-/// Returns the verdict's CSS class and label.
-fn verdict_label(run: &FinishedRun<'_>) -> (&'static str, &'static str) {
+/// Returns the verdict's label. In lowercase, it is also the verdict's CSS class.
+fn verdict_label(run: &FinishedRun<'_>) -> &'static str {
     match run.verdict.validity {
-        _ if run.history.crash.is_some() => ("crashed", "Crashed"),
-        Validity::Valid => ("valid", "Valid"),
-        Validity::Invalid => ("invalid", "Invalid"),
-        Validity::Unknown => ("unknown", "Unknown"),
+        _ if run.history.crash.is_some() => "Crashed",
+        Validity::Valid => "Valid",
+        Validity::Invalid => "Invalid",
+        Validity::Unknown => "Unknown",
     }
 }
 
 fn render_header(run: &FinishedRun<'_>) -> String {
-    let (class, label) = verdict_label(run);
+    let label = verdict_label(run);
+    let class = label.to_lowercase();
     let headline = timeline::headline(run)
         .map(|text| format!("<p class=\"headline\">{}</p>", escape(&text)))
         .unwrap_or_default();
@@ -78,9 +85,8 @@ fn render_header(run: &FinishedRun<'_>) -> String {
 
 /// Renders the last lines of a crashed node's stderr.
 fn render_crash_stderr(run: &FinishedRun<'_>) -> String {
-    let crashed =
-        run.history.crash.as_ref().and_then(|crash| Some((crash, run.crash_stderr(crash)?)));
-    let Some((crash, tail)) = crashed else { return String::new() };
+    let Some(crash) = &run.history.crash else { return String::new() };
+    let Some(tail) = run.crash_stderr(crash) else { return String::new() };
     let skipped = tail.lines().count().saturating_sub(CRASH_STDERR_LINES);
     let lines: Vec<&str> = tail.lines().skip(skipped).collect();
     format!(
@@ -137,7 +143,8 @@ fn push_tile(html: &mut String, name: &str, value: &str, note: &str) {
 fn push_lag_tile(html: &mut String, run: &FinishedRun<'_>) {
     match &run.measurements.worst_lag {
         Some(lag) => {
-            let note = format!("operation {}, key {}", lag.operation, truncate(&lag.key, 16));
+            let note =
+                format!("operation {}, key {}", lag.operation, truncate(&lag.key, MAX_KEY_CHARS));
             push_tile(html, "worst lag", &format_duration_ms(lag.lag_ms), &note);
         }
         None => push_tile(html, "worst lag", "0", "every poll was up to date"),
@@ -205,8 +212,9 @@ fn render_operations_table(run: &FinishedRun<'_>) -> String {
         for number in [outcomes.ok, outcomes.fail, outcomes.info] {
             let _ = write!(rows, "<td>{}</td>", format_count(number));
         }
-        let cells =
-            latency.map(|l| [l.p50_ms, l.p95_ms, l.p99_ms, l.max_ms].map(format_duration_ms));
+        let cells = latency.map(|stats| {
+            [stats.p50_ms, stats.p95_ms, stats.p99_ms, stats.max_ms].map(format_duration_ms)
+        });
         for cell in cells.unwrap_or_default() {
             let _ = write!(rows, "<td>{cell}</td>");
         }
@@ -237,8 +245,8 @@ fn render_violation_row(violation: &ProtocolViolation) -> String {
         violation.node,
         format_count(violation.line_number),
         violation.rule.name(),
-        escape(&truncate(&violation.text, 300)),
-        escape(&truncate(&violation.line, 200))
+        escape(&truncate(&violation.text, MAX_VIOLATION_CHARS)),
+        escape(&truncate(&violation.line, MAX_CELL_CHARS))
     )
 }
 
@@ -254,7 +262,7 @@ fn render_faults(run: &FinishedRun<'_>) -> String {
             "<tr><td>{}</td><td>{length}</td><td>{}</td><td>{}</td></tr>",
             format_timestamp(fault.from_ns),
             escape(&fault.kind),
-            escape(&truncate(&fault.detail, 200))
+            escape(&truncate(&fault.detail, MAX_CELL_CHARS))
         );
     }
     render_collapsible_table(
@@ -282,9 +290,9 @@ fn render_collapsible_table(
         omitted => format!("<p class=\"note\">… and {} more</p>", format_count(omitted as u64)),
     };
     format!(
-        "<section><details {open}><summary><b>{title}</b> <span class=\"times\">{}</span></summary>\
-         <div class=\"scroll\"><table class=\"evidence\"><thead><tr>{head}</tr></thead><tbody>{rows}\
-         </tbody></table></div>{omitted}</details></section>\n",
+        "<section><details {open}><summary><b>{title}</b> <span class=\"times\">{}</span>\
+         </summary><div class=\"scroll\"><table class=\"evidence\"><thead><tr>{head}</tr></thead>\
+         <tbody>{rows}</tbody></table></div>{omitted}</details></section>\n",
         format_count(total as u64)
     )
 }

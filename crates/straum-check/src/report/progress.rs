@@ -44,6 +44,10 @@ pub struct ProgressPrinter<W> {
 /// Maximum line width, in characters. A wrapped line cannot be redrawn.
 const WIDTH_CHARS: usize = 79;
 
+/// The time between updates on a terminal, and between lines elsewhere.
+const REDRAW_INTERVAL: Nanos = 200 * MILLISECOND;
+const LINE_INTERVAL: Nanos = 5 * SECOND;
+
 impl ProgressPrinter<Stderr> {
     /// Creates a printer for stderr.
     pub fn for_stderr() -> Self {
@@ -61,7 +65,7 @@ impl<W: Write> ProgressPrinter<W> {
 
     /// Returns the time of the next line. [`print`](Self::print) does nothing until then.
     fn next_print_time(&self) -> Nanos {
-        self.last_printed.elapsed_ns + if self.redraws { 200 * MILLISECOND } else { 5 * SECOND }
+        self.last_printed.elapsed_ns + if self.redraws { REDRAW_INTERVAL } else { LINE_INTERVAL }
     }
 
     /// Prints a line if one is due. Write errors are ignored.

@@ -11,8 +11,17 @@ use crate::checker::{Finding, Validity};
 use crate::history::NodeCrash;
 use crate::measure::{CompactionStats, LatencyStats, MessageLoss, OperationKind, OutcomeCounts};
 
-/// Number of examples shown per finding, by rank. Any further findings are listed by name only.
-const EXAMPLES_BY_RANK: [usize; 6] = [1; 6];
+/// Number of findings shown with an example. Any further findings are listed by name only.
+const DETAILED_FINDINGS: usize = 6;
+
+/// Maximum length of a key's name, in characters.
+const MAX_KEY_CHARS: usize = 24;
+
+// ANSI escape sequences for the verdict's label, which is bold.
+const WHITE_ON_RED: &str = "\x1b[1;97;41m";
+const BLACK_ON_GREEN: &str = "\x1b[1;30;42m";
+const BLACK_ON_YELLOW: &str = "\x1b[1;30;43m";
+const RESET: &str = "\x1b[0m";
 
 /// Maximum length of a finding's line, in characters.
 const MAX_LINE_CHARS: usize = 160;
@@ -39,12 +48,12 @@ pub fn render_summary(run: &FinishedRun<'_>, color: bool) -> String {
 
 fn verdict_line(run: &FinishedRun<'_>, color: bool) -> String {
     let (label, escape) = match run.verdict.validity {
-        _ if run.history.crash.is_some() => (" CRASHED ", "\x1b[1;97;41m"),
-        Validity::Valid => (" VALID ", "\x1b[1;30;42m"),
-        Validity::Invalid => (" INVALID ", "\x1b[1;97;41m"),
-        Validity::Unknown => (" UNKNOWN ", "\x1b[1;30;43m"),
+        _ if run.history.crash.is_some() => (" CRASHED ", WHITE_ON_RED),
+        Validity::Valid => (" VALID ", BLACK_ON_GREEN),
+        Validity::Invalid => (" INVALID ", WHITE_ON_RED),
+        Validity::Unknown => (" UNKNOWN ", BLACK_ON_YELLOW),
     };
-    let label = if color { format!("{escape}{label}\x1b[0m") } else { format!("[{label}]") };
+    let label = if color { format!("{escape}{label}{RESET}") } else { format!("[{label}]") };
     format!("{label}  {}", verdict_sentence(run))
 }
 
@@ -102,12 +111,9 @@ fn headline_lines(run: &FinishedRun<'_>) -> Vec<String> {
 
 fn all_finding_lines(run: &FinishedRun<'_>) -> Vec<String> {
     let findings = &run.verdict.findings;
-    let mut lines: Vec<String> = findings
-        .iter()
-        .zip(EXAMPLES_BY_RANK)
-        .flat_map(|(finding, max_examples)| finding_lines(finding, max_examples))
-        .collect();
-    if let Some(rest) = findings.get(EXAMPLES_BY_RANK.len()..).filter(|rest| !rest.is_empty()) {
+    let mut lines: Vec<String> =
+        findings.iter().take(DETAILED_FINDINGS).flat_map(finding_lines).collect();
+    if let Some(rest) = findings.get(DETAILED_FINDINGS..).filter(|rest| !rest.is_empty()) {
         let names: Vec<String> = rest
             .iter()
             .map(|finding| format!("{} ({})", finding.name, format_count(finding.count)))
@@ -120,11 +126,11 @@ fn all_finding_lines(run: &FinishedRun<'_>) -> Vec<String> {
     lines
 }
 
-fn finding_lines(finding: &Finding, max_examples: usize) -> Vec<String> {
+fn finding_lines(finding: &Finding) -> Vec<String> {
     let title = format!("{} ({}): {}", finding.name, format_count(finding.count), finding.meaning);
-    let examples = finding.examples.iter().take(max_examples);
-    let lines = examples.map(|anomaly| format!("  - {}", to_single_line(&anomaly.text)));
-    std::iter::once(to_single_line(&title)).chain(lines).collect()
+    let example =
+        finding.examples.first().map(|anomaly| format!("  - {}", to_single_line(&anomaly.text)));
+    std::iter::once(to_single_line(&title)).chain(example).collect()
 }
 
 fn to_single_line(text: &str) -> String {
@@ -176,7 +182,8 @@ fn statistics_lines(run: &FinishedRun<'_>) -> Vec<String> {
         (per_operation(counts.all), per_operation(counts.clients), per_operation(counts.servers))
     {
         lines.push(format!(
-            "messages    {}; per operation {all}: {clients} with clients, {servers} between servers",
+            "messages    {}; per operation {all}: {clients} with clients, {servers} between \
+             servers",
             format_count(counts.all)
         ));
     }
@@ -186,7 +193,7 @@ fn statistics_lines(run: &FinishedRun<'_>) -> Vec<String> {
             "worst lag   {} (operation {}, key {})",
             format_duration_ms(lag.lag_ms),
             lag.operation,
-            truncate(&lag.key, 24)
+            truncate(&lag.key, MAX_KEY_CHARS)
         ),
     });
     lines.extend(describe_compaction(run).map(|text| format!("compaction  {text}")));

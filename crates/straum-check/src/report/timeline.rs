@@ -17,6 +17,8 @@ use crate::time::Nanos;
 const MAX_OPERATIONS: usize = 4;
 /// Maximum number of faults in a timeline.
 const MAX_FAULTS: usize = 2;
+/// Maximum length of an error's text, in characters.
+const MAX_ERROR_CHARS: usize = 80;
 
 /// An entry in a timeline.
 pub(super) struct TimelineEvent {
@@ -126,8 +128,10 @@ fn describe_operation(run: &FinishedRun<'_>, operation: &Operation, anomaly: &An
         Action::Crash => format!("{actor} crashed"),
     };
     let response_text = match (&operation.outcome, &operation.action) {
-        (Outcome::Fail(error), _) => format!("failed: {}", truncate(&error.text, 80)),
-        (Outcome::Info(error), _) => format!("outcome unknown: {}", truncate(&error.text, 80)),
+        (Outcome::Fail(error), _) => format!("failed: {}", truncate(&error.text, MAX_ERROR_CHARS)),
+        (Outcome::Info(error), _) => {
+            format!("outcome unknown: {}", truncate(&error.text, MAX_ERROR_CHARS))
+        }
         (_, Action::Send { offset: Some(offset), .. }) => {
             format!("acknowledged at offset {offset}")
         }
@@ -154,7 +158,9 @@ fn describe_operation(run: &FinishedRun<'_>, operation: &Operation, anomaly: &An
 pub(super) fn time_of_day(run: &FinishedRun<'_>, at: Nanos) -> Option<String> {
     let started = SystemTime::UNIX_EPOCH + Duration::from_millis(run.history.started_ms?);
     let at = humantime::format_rfc3339_seconds(started.checked_add(Duration::from_nanos(at))?);
-    Some(format!("{} UTC", at.to_string().get(11..19)?))
+    let timestamp = at.to_string();
+    let (_date, time) = timestamp.split_once('T')?;
+    Some(format!("{} UTC", time.trim_end_matches('Z')))
 }
 
 /// Summarizes the most severe finding: how often it occurred, when it first occurred, and the

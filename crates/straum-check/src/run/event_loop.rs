@@ -8,18 +8,21 @@ use fastrand::Rng;
 use crate::cluster::{Cluster, NodeEvent};
 use crate::fault::{FaultSchedule, NemesisAction};
 use crate::history::{History, ProtocolRule};
-use crate::network::{Address, Envelope, Network, write_line};
+use crate::network::{Address, Envelope, Network, ProtocolError, write_line};
 use crate::run::nemesis::Nemesis;
-use crate::run::nodes::NodeTracker;
+use crate::run::nodes::{INIT_CLIENT, NodeTracker};
 use crate::run::phases::Phase;
 use crate::run::scheduler::Scheduler;
-use crate::run::workers::RequestCompletion;
+use crate::run::workers::{CompletedRequest, RequestCompletion};
 use crate::run::{RunObserver, RunProgress, RunRecording, Settings};
 use crate::service::Services;
 use crate::time::{MILLISECOND, Nanos};
 
 /// Interval between progress reports to the observer.
 const PROGRESS_INTERVAL: Nanos = 100 * MILLISECOND;
+
+/// An upper estimate of what a line has besides its body.
+const ENVELOPE_BYTES: usize = 100;
 
 pub(super) struct EventLoop<'a, C> {
     cluster: &'a mut C,
@@ -77,6 +80,7 @@ impl<'a, C: Cluster> EventLoop<'a, C> {
             let now = self.cluster.now();
             self.run_due_tasks(now);
             self.deliver_arrived(now);
+
             self.cluster.wait(self.next_deadline(now), &mut events)?;
             let now = self.cluster.now();
             for event in events.drain(..) {
@@ -102,6 +106,7 @@ impl<'a, C: Cluster> EventLoop<'a, C> {
             self.apply_nemesis_action(now, action);
         }
         self.nodes.check_init_timeouts(now);
+
         match self.scheduler.phase {
             Phase::Starting if self.nodes.all_up() => self.workload_started_at = now,
             Phase::Workload { until } if now >= until => {
@@ -117,6 +122,7 @@ impl<'a, C: Cluster> EventLoop<'a, C> {
             }
             _ => {}
         }
+
         if let Some(request) = self.scheduler.advance_phase(now, &self.nodes) {
             self.send(now, request);
         }
@@ -207,13 +213,15 @@ impl<'a, C: Cluster> EventLoop<'a, C> {
             Address::Node(node)
                 if self.nodes.is_for_current_incarnation(node as usize, &envelope) =>
             {
-                let mut line = Vec::with_capacity(envelope.body.len() + 100);
+                let mut line = Vec::with_capacity(envelope.body.len() + ENVELOPE_BYTES);
                 write_line(self.next_line_id, &envelope, &mut line);
                 self.next_line_id += 1;
                 self.cluster.deliver(node as usize, &line);
             }
             Address::Node(_) => {}
-            Address::Client(0) => self.nodes.handle_init_reply(envelope.src, &envelope.body),
+            Address::Client(INIT_CLIENT) => {
+                self.nodes.handle_init_reply(envelope.src, &envelope.body)
+            }
             Address::Client(client) => self.handle_reply(now, client, &envelope),
             Address::Service(service) => {
                 if let Some(reply) = self.services.handle_message(service, envelope) {
@@ -229,13 +237,13 @@ impl<'a, C: Cluster> EventLoop<'a, C> {
             self.nodes.record_protocol_violation(
                 now,
                 node as usize,
-                (rule, text),
+                ProtocolError { rule, text },
                 envelope.body.as_bytes(),
             );
         };
         match self.scheduler.workers.handle_reply(now, client, &envelope.body) {
             Ok(None) => {}
-            Ok(Some((worker, completion))) => {
+            Ok(Some(CompletedRequest { worker, completion })) => {
                 if let RequestCompletion::Malformed(text) = &completion {
                     record_violation(ProtocolRule::MalformedReply, text.clone());
                 }
@@ -266,10 +274,11 @@ impl<'a, C: Cluster> EventLoop<'a, C> {
         now: Nanos,
         node: usize,
         dest: Address,
-    ) -> Result<bool, (ProtocolRule, String)> {
+    ) -> Result<bool, ProtocolError> {
         match dest {
             Address::Node(number) if number as usize >= self.nodes.count() => {
-                Err((ProtocolRule::UnknownDestination, format!("unknown node {dest}")))
+                let text = format!("unknown node {dest}");
+                Err(ProtocolError { rule: ProtocolRule::UnknownDestination, text })
             }
             Address::Client(client) => {
                 self.scheduler.workers.client_accepts(now, client, self.nodes.resumed_at(node))

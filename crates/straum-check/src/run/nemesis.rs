@@ -21,10 +21,13 @@ impl Nemesis {
                 fault.until_ns = Some(now);
             }
         } else if !detail.is_empty() {
-            let kind = kind.into();
-            let until_ns = None;
-            let group = None;
-            self.faults.push(Fault { kind, detail, from_ns: now, until_ns, group });
+            self.faults.push(Fault {
+                kind: kind.into(),
+                detail,
+                from_ns: now,
+                until_ns: None,
+                group: None,
+            });
         }
     }
 

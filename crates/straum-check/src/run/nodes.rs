@@ -1,12 +1,15 @@
 //! Tracks each node's lifecycle and protocol violations.
 
 use crate::fault::NemesisAction;
-use crate::history::{NodeCrash, ProtocolRule, ProtocolViolation};
-use crate::network::{Address, Envelope, parse_line};
+use crate::history::{NodeCrash, ProtocolViolation};
+use crate::network::{Address, Envelope, ProtocolError, parse_line};
 use crate::run::index_to_id;
 use crate::time::{Nanos, SECOND};
 use crate::workload::reply::{self, Reply, RequestKind};
 use crate::workload::request;
+
+/// The number of the client that sends `init` to the nodes.
+pub(super) const INIT_CLIENT: u32 = 0;
 
 /// Time limit for a node to reply to `init`.
 const INIT_TIMEOUT: Nanos = 10 * SECOND;
@@ -87,7 +90,7 @@ impl NodeTracker {
             ..TrackedNode::default()
         };
         Envelope {
-            src: Address::Client(0),
+            src: Address::Client(INIT_CLIENT),
             dest: Address::Node(index_to_id(node)),
             body: request::init(u64::from(incarnation), node, self.count()).into(),
             incarnation,
@@ -180,7 +183,7 @@ impl NodeTracker {
         &mut self,
         node: usize,
         line: &[u8],
-    ) -> Result<Envelope, (ProtocolRule, String)> {
+    ) -> Result<Envelope, ProtocolError> {
         self.nodes[node].lines += 1;
         parse_line(index_to_id(node), line)
             .map(|envelope| Envelope { incarnation: self.nodes[node].incarnation, ..envelope })
@@ -191,7 +194,7 @@ impl NodeTracker {
         &mut self,
         now: Nanos,
         node: usize,
-        (rule, text): (ProtocolRule, String),
+        ProtocolError { rule, text }: ProtocolError,
         line: &[u8],
     ) {
         if self.violations.len() < MAX_VIOLATIONS {

@@ -8,11 +8,11 @@ use crate::network::Envelope;
 use crate::run::nodes::NodeTracker;
 use crate::run::phases::Phase;
 use crate::run::timers::Timers;
-use crate::run::workers::{RequestCompletion, Worker, WorkerPool, WorkerRole};
+use crate::run::workers::{ExpiredRequest, RequestCompletion, Worker, WorkerPool, WorkerRole};
 use crate::run::{FINAL_POLLS_TIMEOUT, Settings};
 use crate::time::{MILLISECOND, Nanos, SECOND, from_seconds};
 use crate::workload::client::{ClientRequest, LastReadOffsets};
-use crate::workload::generator::{Invocation, WorkloadGenerator, WorkloadSettings};
+use crate::workload::generator::{Invocation, MIN_RATE, WorkloadGenerator, WorkloadSettings};
 use crate::workload::reply::RequestKind;
 
 /// Maximum number of consumer groups, regardless of the node count.
@@ -21,6 +21,12 @@ const MAX_GROUPS: usize = 3;
 /// Interval between a consumer's polls, and between final polls that return nothing new. The latter
 /// follows Jepsen's `tests/kafka.clj`.
 const POLL_INTERVAL: Nanos = 200 * MILLISECOND;
+
+/// Interval between a consumer's polls while it catches up at the end of a run.
+const CATCH_UP_POLL_INTERVAL: Nanos = POLL_INTERVAL / 10;
+
+/// Minimum number of workload operations per poll of a consumer.
+const OPERATIONS_PER_CONSUMER_POLL: f64 = 10.0;
 
 /// On average, a consumer crashes before committing once per this many polls.
 const POLLS_PER_CONSUMER_CRASH: u32 = 10;
@@ -263,7 +269,9 @@ impl<'a> Scheduler<'a> {
 
     /// Replaces the clients whose requests have timed out.
     pub(super) fn expire_requests(&mut self, now: Nanos) {
-        while let Some((worker, requested_at)) = self.workers.expire_next_request(now) {
+        while let Some(ExpiredRequest { worker, requested_at }) =
+            self.workers.expire_next_request(now)
+        {
             self.replace_client(worker, requested_at);
             self.restart_worker(now, worker);
         }
@@ -345,10 +353,11 @@ impl<'a> Scheduler<'a> {
     fn consumer_poll_interval(&self) -> Nanos {
         let consumers = self.workers.count() - self.settings.concurrency;
         #[expect(clippy::cast_precision_loss, reason = "the consumer count is small")]
-        let rate_limited = from_seconds(10.0 * consumers as f64 / self.settings.rate.max(1e-9));
+        let operations_per_round = OPERATIONS_PER_CONSUMER_POLL * consumers as f64;
+        let rate_limited = from_seconds(operations_per_round / self.settings.rate.max(MIN_RATE));
         match self.phase {
             Phase::Workload { .. } => POLL_INTERVAL.max(rate_limited),
-            Phase::FinalPolls { .. } | Phase::FinalOffsetFetch { .. } => POLL_INTERVAL / 10,
+            Phase::FinalPolls { .. } | Phase::FinalOffsetFetch { .. } => CATCH_UP_POLL_INTERVAL,
             _ => POLL_INTERVAL,
         }
     }

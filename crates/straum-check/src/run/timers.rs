@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use fastrand::Rng;
 
 use crate::time::{Nanos, SECOND, from_seconds};
+use crate::workload::generator::MIN_RATE;
 
 /// Maximum time that operations may fall behind schedule before the schedule is shifted.
 const MAX_BACKLOG: Nanos = SECOND;
@@ -16,9 +17,15 @@ pub(super) struct Timers {
     /// The time of the next operation, provided that a worker is idle.
     pub(super) next_operation: Nanos,
     /// Pending wake-ups, in time order.
-    wakeups: BTreeSet<(Nanos, usize)>,
+    wakeups: BTreeSet<Wakeup>,
     /// The pending wake-up of each worker that has one.
     by_worker: BTreeMap<usize, Nanos>,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Wakeup {
+    at: Nanos,
+    worker: usize,
 }
 
 impl Timers {
@@ -26,7 +33,7 @@ impl Timers {
     pub(super) fn new(rate: f64, seed: u64) -> Self {
         Self {
             rng: Rng::with_seed(seed),
-            rate: rate.max(1e-9),
+            rate: rate.max(MIN_RATE),
             next_operation: 0,
             wakeups: BTreeSet::new(),
             by_worker: BTreeMap::new(),
@@ -47,19 +54,19 @@ impl Timers {
     /// Schedules a wake-up for the worker, replacing any pending one.
     pub(super) fn wake_at(&mut self, at: Nanos, worker: usize) {
         if let Some(previous) = self.by_worker.insert(worker, at) {
-            self.wakeups.remove(&(previous, worker));
+            self.wakeups.remove(&Wakeup { at: previous, worker });
         }
-        self.wakeups.insert((at, worker));
+        self.wakeups.insert(Wakeup { at, worker });
     }
 
     pub(super) fn next_wakeup(&self) -> Option<Nanos> {
-        self.wakeups.first().map(|(at, _)| *at)
+        self.wakeups.first().map(|wakeup| wakeup.at)
     }
 
     /// Removes and returns the next worker whose wake-up is due.
     pub(super) fn take_due_worker(&mut self, now: Nanos) -> Option<usize> {
         self.next_wakeup().filter(|at| *at <= now)?;
-        let (_, worker) = self.wakeups.pop_first()?;
+        let worker = self.wakeups.pop_first()?.worker;
         self.by_worker.remove(&worker);
         Some(worker)
     }

@@ -6,7 +6,7 @@ use std::ops::{Index, IndexMut};
 
 use crate::history::{ABANDONED, Action, Operation, OperationError, Outcome, ProtocolRule};
 use crate::measure::OutcomeCounts;
-use crate::network::{Address, Envelope};
+use crate::network::{Address, Envelope, ProtocolError};
 use crate::run::offsets::HighestOffsets;
 use crate::run::{REQUEST_TIMEOUT, index_to_id};
 use crate::time::{MILLISECOND, Nanos, SECOND};
@@ -20,8 +20,8 @@ pub(super) struct WorkerPool {
     workers: Vec<Worker>,
     /// The state of each client, indexed by client number.
     clients: Vec<ClientState>,
-    /// Pending timeouts in deadline order: deadline, client, message ID.
-    timeouts: VecDeque<(Nanos, u32, u64)>,
+    /// Pending timeouts in deadline order.
+    timeouts: VecDeque<RequestTimeout>,
     /// The time of the most recent timeout.
     pub(super) last_timeout: Option<Nanos>,
     /// The operations so far, for the history.
@@ -55,6 +55,12 @@ struct PendingRequest {
     kind: RequestKind,
 }
 
+struct RequestTimeout {
+    deadline: Nanos,
+    client: u32,
+    msg_id: u64,
+}
+
 #[derive(Clone, Copy, Debug)]
 enum ClientState {
     /// `c0`, which sends `init` to the nodes.
@@ -78,6 +84,16 @@ pub(super) enum RequestCompletion {
     Info,
     /// Like `Info`, but caused by a malformed reply.
     Malformed(String),
+}
+
+pub(super) struct CompletedRequest {
+    pub(super) worker: usize,
+    pub(super) completion: RequestCompletion,
+}
+
+pub(super) struct ExpiredRequest {
+    pub(super) worker: usize,
+    pub(super) requested_at: Nanos,
 }
 
 impl Worker {
@@ -149,7 +165,13 @@ impl WorkerPool {
         let operation = self.record_operation(now, worker, request.action);
         let Worker { client, pending, .. } = &mut self.workers[worker];
         *pending = Some(PendingRequest { operation, msg_id: request.msg_id, kind: request.kind });
-        self.timeouts.push_back((now + REQUEST_TIMEOUT, client.number, request.msg_id));
+        let deadline = now + REQUEST_TIMEOUT;
+        debug_assert!(self.timeouts.back().is_none_or(|last| last.deadline <= deadline));
+        self.timeouts.push_back(RequestTimeout {
+            deadline,
+            client: client.number,
+            msg_id: request.msg_id,
+        });
         Envelope {
             src: Address::Client(client.number),
             dest: Address::Node(index_to_id(client.node)),
@@ -179,9 +201,12 @@ impl WorkerPool {
         now: Nanos,
         client: u32,
         resumed_at: Nanos,
-    ) -> Result<bool, (ProtocolRule, String)> {
+    ) -> Result<bool, ProtocolError> {
         match self.clients.get(client as usize) {
-            None => Err((ProtocolRule::UnknownDestination, format!("unknown client c{client}"))),
+            None => {
+                let text = format!("unknown client c{client}");
+                Err(ProtocolError { rule: ProtocolRule::UnknownDestination, text })
+            }
             Some(ClientState::Initializer | ClientState::Active(_)) => Ok(true),
             Some(&ClientState::Retired { requested_at }) => {
                 if now <= requested_at.max(resumed_at) + REQUEST_TIMEOUT + LATE_REPLY_GRACE {
@@ -190,7 +215,7 @@ impl WorkerPool {
                 let waited_s = (now - requested_at) / SECOND;
                 let text =
                     format!("c{client} sent its request {waited_s} s ago and timed out after 5 s");
-                Err((ProtocolRule::LateReply, text))
+                Err(ProtocolError { rule: ProtocolRule::LateReply, text })
             }
         }
     }
@@ -205,7 +230,7 @@ impl WorkerPool {
         now: Nanos,
         client: u32,
         body: &str,
-    ) -> Result<Option<(usize, RequestCompletion)>, String> {
+    ) -> Result<Option<CompletedRequest>, String> {
         let Some(worker) = self.worker_for_client(client) else { return Ok(None) };
         let reply_to =
             reply::in_reply_to(body).ok_or("in_reply_to is missing or not an integer")?;
@@ -213,6 +238,8 @@ impl WorkerPool {
         let Some(PendingRequest { operation, kind, .. }) = pending else {
             return Err(format!("c{client} has no pending request with msg_id {reply_to}"));
         };
+
+        // The outer error is a malformed reply, and the inner error is an `error` reply.
         let reply = reply::parse_reply(kind, body).and_then(|reply| match reply {
             Reply::Error(error) => Ok(Err(error)),
             reply => self.workers[worker]
@@ -235,7 +262,7 @@ impl WorkerPool {
             }
         };
         self.complete_operation(now, operation, outcome);
-        Ok(Some((worker, completion)))
+        Ok(Some(CompletedRequest { worker, completion }))
     }
 
     fn complete_operation(&mut self, now: Nanos, operation: usize, outcome: Outcome) {
@@ -267,13 +294,13 @@ impl WorkerPool {
 
     /// Returns the next timeout deadline. Its request may already have completed.
     pub(super) fn next_timeout(&self) -> Option<Nanos> {
-        self.timeouts.front().map(|(deadline, ..)| *deadline)
+        self.timeouts.front().map(|timeout| timeout.deadline)
     }
 
     /// Completes the next timed-out request as `info`, and returns its worker and invocation time.
-    pub(super) fn expire_next_request(&mut self, now: Nanos) -> Option<(usize, Nanos)> {
-        while let Some((deadline, client, msg_id)) =
-            self.timeouts.pop_front_if(|next| next.0 <= now)
+    pub(super) fn expire_next_request(&mut self, now: Nanos) -> Option<ExpiredRequest> {
+        while let Some(RequestTimeout { deadline, client, msg_id }) =
+            self.timeouts.pop_front_if(|next| next.deadline <= now)
         {
             let is_pending = |worker: &usize| {
                 self.workers[*worker].pending.is_some_and(|pending| pending.msg_id == msg_id)
@@ -281,7 +308,7 @@ impl WorkerPool {
             if let Some(worker) = self.worker_for_client(client).filter(is_pending) {
                 self.last_timeout = Some(deadline);
                 self.complete_as_info(now, worker, 0, "timed out after 5 s");
-                return Some((worker, deadline - REQUEST_TIMEOUT));
+                return Some(ExpiredRequest { worker, requested_at: deadline - REQUEST_TIMEOUT });
             }
         }
         None

@@ -9,7 +9,7 @@ use std::collections::{HashMap, VecDeque};
 use fastrand::Rng;
 
 use super::json::{CanonicalKey, JsonValue};
-use super::request::{KvOperation, ServiceReply};
+use super::request::{Evaluation, KvOperation, ServiceReply};
 
 const REPLICAS: usize = 5;
 
@@ -60,7 +60,8 @@ impl LastWriteWinsStore {
         if from == into {
             return;
         }
-        let (clock, changes) = self.replicas[from].take_changes_for(into);
+        let clock = self.replicas[from].clock;
+        let changes = self.replicas[from].take_changes_for(into);
         self.replicas[from].trim_changelog(from);
         let into = &mut self.replicas[into];
         into.clock = into.clock.max(clock);
@@ -72,7 +73,7 @@ impl LastWriteWinsStore {
 
 impl Replica {
     fn apply(&mut self, key: CanonicalKey, operation: &KvOperation) -> ServiceReply {
-        let (reply, written) =
+        let Evaluation { reply, written } =
             operation.evaluate(self.values.get(&key).map(|stamped| &stamped.value));
         if let Some(value) = written {
             let timestamp = self.clock;
@@ -93,15 +94,15 @@ impl Replica {
         }
     }
 
-    /// Returns the clock and the changes that `peer` has not merged yet, and marks them as merged.
-    fn take_changes_for(&mut self, peer: usize) -> (u64, Vec<(CanonicalKey, TimestampedValue)>) {
+    /// Returns the changes that `peer` has not merged yet, and marks them as merged.
+    fn take_changes_for(&mut self, peer: usize) -> Vec<(CanonicalKey, TimestampedValue)> {
         let already_merged =
             usize::try_from(self.merged_by[peer] - self.trimmed).unwrap_or(usize::MAX);
         let keys = self.changelog.iter().skip(already_merged);
         let changes =
             keys.filter_map(|key| Some((key.clone(), self.values.get(key)?.clone()))).collect();
         self.merged_by[peer] = self.trimmed + self.changelog.len() as u64;
-        (self.clock, changes)
+        changes
     }
 
     /// Trims the changes that all other replicas have merged.

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use super::json::{CanonicalKey, JsonValue};
-use super::request::{KvOperation, ServiceReply};
+use super::request::{Evaluation, KvOperation, ServiceReply};
 
 #[derive(Debug, Default)]
 pub(super) struct LinearizableStore {
@@ -12,7 +12,7 @@ pub(super) struct LinearizableStore {
 
 impl LinearizableStore {
     pub(super) fn apply(&mut self, key: CanonicalKey, operation: &KvOperation) -> ServiceReply {
-        let (reply, written) = operation.evaluate(self.values.get(&key));
+        let Evaluation { reply, written } = operation.evaluate(self.values.get(&key));
         if let Some(value) = written {
             self.values.insert(key, value);
         }

@@ -6,6 +6,14 @@ use serde_json::value::RawValue;
 use super::json::{self, CanonicalKey, JsonValue};
 use crate::network::{Service, is_integer};
 
+// Maelstrom's error codes.
+const NOT_SUPPORTED: u32 = 10;
+pub(super) const TEMPORARILY_UNAVAILABLE: u32 = 11;
+const MALFORMED_REQUEST: u32 = 12;
+pub(super) const CRASH: u32 = 13;
+const KEY_DOES_NOT_EXIST: u32 = 20;
+const PRECONDITION_FAILED: u32 = 22;
+
 #[derive(Debug)]
 pub(super) enum ServiceRequest {
     KeyValue { key: CanonicalKey, operation: KvOperation },
@@ -18,6 +26,13 @@ pub(super) enum KvOperation {
     Read,
     Write(JsonValue),
     Cas { from: JsonValue, to: JsonValue, create_if_not_exists: bool },
+}
+
+/// The result of a [`KvOperation`].
+pub(super) struct Evaluation {
+    pub(super) reply: ServiceReply,
+    /// The key's new value, if the operation writes.
+    pub(super) written: Option<JsonValue>,
 }
 
 #[derive(Debug)]
@@ -66,14 +81,17 @@ fn deserialize_present<'de, D: Deserializer<'de>>(
     <&RawValue>::deserialize(deserializer).map(Some)
 }
 
-/// Parses a request body. Also returns its `msg_id` if that is an integer.
-pub(super) fn parse(body: &str) -> (Option<&str>, Result<ServiceRequest, ServiceError>) {
-    let msg_id = serde_json::from_str(body).ok().and_then(|MsgIdField { msg_id }| msg_id);
-    let request = match serde_json::from_str(body) {
+/// Returns the `msg_id` of a request body, if that is an integer.
+pub(super) fn parse_msg_id(body: &str) -> Option<&str> {
+    let MsgIdField { msg_id } = serde_json::from_str(body).ok()?;
+    msg_id.map(RawValue::get).filter(|id| is_integer(id))
+}
+
+pub(super) fn parse(body: &str) -> Result<ServiceRequest, ServiceError> {
+    match serde_json::from_str(body) {
         Ok(fields) => to_request(&fields),
         Err(error) => Err(ServiceError::malformed(&error.to_string())),
-    };
-    (msg_id.map(RawValue::get).filter(|id| is_integer(id)), request)
+    }
 }
 
 fn to_request(fields: &RequestFields) -> Result<ServiceRequest, ServiceError> {
@@ -116,24 +134,22 @@ fn parse_create_flag(field: Option<&RawValue>) -> Result<bool, ServiceError> {
 }
 
 impl KvOperation {
-    /// Evaluates the operation against a key's current value. Returns the reply and the value to
-    /// write, if any.
-    pub(super) fn evaluate(
-        &self,
-        current: Option<&JsonValue>,
-    ) -> (ServiceReply, Option<JsonValue>) {
+    /// Evaluates the operation against a key's current value.
+    pub(super) fn evaluate(&self, current: Option<&JsonValue>) -> Evaluation {
+        let write = |reply, value: &JsonValue| Evaluation { reply, written: Some(value.clone()) };
+        let keep = |reply| Evaluation { reply, written: None };
         match (self, current) {
-            (Self::Write(value), _) => (ServiceReply::WriteOk, Some(value.clone())),
+            (Self::Write(value), _) => write(ServiceReply::WriteOk, value),
             (Self::Cas { to, create_if_not_exists: true, .. }, None) => {
-                (ServiceReply::CasOk, Some(to.clone()))
+                write(ServiceReply::CasOk, to)
             }
-            (_, None) => (ServiceReply::Error(ServiceError::missing_key()), None),
-            (Self::Read, Some(current)) => (ServiceReply::ReadOk(current.clone()), None),
+            (_, None) => keep(ServiceReply::Error(ServiceError::missing_key())),
+            (Self::Read, Some(current)) => keep(ServiceReply::ReadOk(current.clone())),
             (Self::Cas { from, to, .. }, Some(current)) if current.equals(from) => {
-                (ServiceReply::CasOk, Some(to.clone()))
+                write(ServiceReply::CasOk, to)
             }
             (Self::Cas { from, .. }, Some(current)) => {
-                (ServiceReply::Error(ServiceError::cas_mismatch(current, from)), None)
+                keep(ServiceReply::Error(ServiceError::cas_mismatch(current, from)))
             }
         }
     }
@@ -162,23 +178,29 @@ impl ServiceError {
     }
 
     fn unknown_type(kind: &str) -> Self {
-        Self { code: 10, text: format!("unknown request type {}", JsonValue::new(kind).preview()) }
+        Self {
+            code: NOT_SUPPORTED,
+            text: format!("unknown request type {}", JsonValue::new(kind).preview()),
+        }
     }
 
     pub(super) fn not_supported(service: Service) -> Self {
-        Self { code: 10, text: format!("{} does not support this request type", service.name()) }
+        Self {
+            code: NOT_SUPPORTED,
+            text: format!("{} does not support this request type", service.name()),
+        }
     }
 
     fn malformed(text: &str) -> Self {
-        Self { code: 12, text: text.to_owned() }
+        Self { code: MALFORMED_REQUEST, text: text.to_owned() }
     }
 
     fn missing_key() -> Self {
-        Self { code: 20, text: "key does not exist".to_owned() }
+        Self { code: KEY_DOES_NOT_EXIST, text: "key does not exist".to_owned() }
     }
 
     fn cas_mismatch(current: &JsonValue, from: &JsonValue) -> Self {
         let text = format!("current value {} is not {}", current.preview(), from.preview());
-        Self { code: 22, text }
+        Self { code: PRECONDITION_FAILED, text }
     }
 }

@@ -10,7 +10,7 @@ use std::collections::{HashMap, VecDeque};
 use fastrand::Rng;
 
 use super::json::{CanonicalKey, JsonValue};
-use super::request::{KvOperation, ServiceReply};
+use super::request::{Evaluation, KvOperation, ServiceReply};
 use crate::network::Address;
 
 /// The number of readable states, including the latest.
@@ -24,9 +24,16 @@ pub(super) struct SequentialStore {
     version: u64,
     /// The values that recent writes replaced, oldest first. Undoing writes reconstructs older
     /// states. Invariant: shorter than `RETAINED_VERSIONS`.
-    undo_log: VecDeque<(CanonicalKey, Option<JsonValue>)>,
+    undo_log: VecDeque<ReplacedValue>,
     /// The version that each client last observed.
     last_seen: HashMap<Address, u64>,
+}
+
+#[derive(Debug)]
+struct ReplacedValue {
+    key: CanonicalKey,
+    /// `None` if the key did not exist.
+    value: Option<JsonValue>,
 }
 
 impl SequentialStore {
@@ -48,12 +55,12 @@ impl SequentialStore {
     ) -> ServiceReply {
         let version = self.choose_version(client);
         let current = self.value_at(version, &key);
-        let (reply, written) = operation.evaluate(current);
+        let Evaluation { reply, written } = operation.evaluate(current);
         if is_no_op(written.as_ref(), current) {
             self.last_seen.insert(client, version);
             return reply;
         }
-        let (reply, written) = operation.evaluate(self.latest.get(&key));
+        let Evaluation { reply, written } = operation.evaluate(self.latest.get(&key));
         if let Some(value) = written {
             self.write(key, value);
         }
@@ -73,17 +80,18 @@ impl SequentialStore {
     fn value_at(&self, version: u64, key: &CanonicalKey) -> Option<&JsonValue> {
         let undone = usize::try_from(self.version - version).unwrap_or(usize::MAX);
         let first_undone = self.undo_log.len().saturating_sub(undone);
-        let replaced = self.undo_log.range(first_undone..).find(|(changed, _)| changed == key);
-        replaced.map_or_else(|| self.latest.get(key), |(_, value)| value.as_ref())
+        let replaced = self.undo_log.range(first_undone..).find(|replaced| replaced.key == *key);
+        replaced.map_or_else(|| self.latest.get(key), |replaced| replaced.value.as_ref())
     }
 
     fn write(&mut self, key: CanonicalKey, value: JsonValue) {
         let replaced = self.latest.insert(key.clone(), value);
         self.version += 1;
-        self.undo_log.push_back((key, replaced));
+        self.undo_log.push_back(ReplacedValue { key, value: replaced });
         if self.undo_log.len() as u64 >= RETAINED_VERSIONS {
             self.undo_log.pop_front();
         }
+        assert!((self.undo_log.len() as u64) < RETAINED_VERSIONS);
     }
 }
 

@@ -1,9 +1,9 @@
 //! A workload client. It builds requests and updates its positions from the replies; the event loop
 //! does the I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::history::{Action, KeyId, Offset};
+use crate::history::{Action, KeyId, Message, Offset};
 use crate::workload::reply::{Reply, RequestKind};
 use crate::workload::request;
 
@@ -62,7 +62,8 @@ impl Client {
     /// Builds a `poll` request for all assigned keys.
     pub(crate) fn poll_request(&mut self) -> ClientRequest {
         let msg_id = self.allocate_msg_id();
-        let from: Vec<(KeyId, Offset)> = self.positions.iter().map(|(&k, &o)| (k, o)).collect();
+        let from: Vec<(KeyId, Offset)> =
+            self.positions.iter().map(|(&key, &offset)| (key, offset)).collect();
         ClientRequest {
             msg_id,
             kind: RequestKind::Poll,
@@ -130,7 +131,7 @@ impl Client {
                 validate_reply_keys(listed.iter().map(|(key, _)| *key), keys.iter().copied())?;
                 *committed = listed;
                 self.assign_and_resume(keys, committed);
-                *positions = self.positions.iter().map(|(&k, &o)| (k, o)).collect();
+                *positions = self.positions.iter().map(|(&key, &offset)| (key, offset)).collect();
             }
             _ => {}
         }
@@ -140,7 +141,7 @@ impl Client {
     /// Advances the positions past the polled messages.
     fn advance_positions(
         &mut self,
-        messages: &[(KeyId, Vec<(Offset, crate::history::Message)>)],
+        messages: &[(KeyId, Vec<(Offset, Message)>)],
     ) -> LastReadOffsets {
         let mut last_offsets = Vec::new();
         for (key, messages) in messages {
@@ -178,7 +179,7 @@ fn validate_reply_keys(
     returned: impl Iterator<Item = KeyId>,
     requested: impl Iterator<Item = KeyId>,
 ) -> Result<(), String> {
-    let mut requested: std::collections::BTreeSet<KeyId> = requested.collect();
+    let mut requested: BTreeSet<KeyId> = requested.collect();
     for key in returned {
         if !requested.remove(&key) {
             return Err(format!("key \"{key}\" was not requested or appears twice"));
@@ -190,7 +191,6 @@ fn validate_reply_keys(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::Message;
 
     fn apply_poll(
         client: &mut Client,

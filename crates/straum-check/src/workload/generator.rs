@@ -25,6 +25,12 @@ const SENDS_PER_GROUP_SEND: u32 = 10;
 /// The maximum number of active keys in an assign.
 const MAX_KEYS_PER_ASSIGN: usize = 4;
 
+/// The highest probability that an operation is a crash, which matters at low rates.
+const MAX_CRASH_PROBABILITY: f64 = 0.1;
+
+/// A lower bound for a rate of operations per second, so that dividing by the rate is safe.
+pub(crate) const MIN_RATE: f64 = 1e-9;
+
 /// The settings of the workload generator.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WorkloadSettings {
@@ -99,7 +105,8 @@ impl WorkloadGenerator {
             active: Vec::new(),
             group_active: Vec::new(),
             next_value: 1,
-            crash_probability: (crashes_per_s / settings.rate.max(1e-9)).min(0.1),
+            crash_probability: (crashes_per_s / settings.rate.max(MIN_RATE))
+                .min(MAX_CRASH_PROBABILITY),
         };
         for _ in 0..settings.key_count.max(1) {
             let key = generator.new_key(None);
@@ -159,27 +166,31 @@ impl WorkloadGenerator {
         if to_group {
             let slot = self.rng.usize(..groups);
             let key = self.group_active[slot];
-            let (value, retired) = self.allocate_value(key);
-            if retired {
+            let value = self.allocate_value(key);
+            if self.is_exhausted(key) {
                 self.group_active[slot] = self.new_key(self.group_of(key));
             }
             return Invocation::Send { key, value };
         }
         let slot = skewed_index(&mut self.rng, self.active.len());
         let key = self.active[slot];
-        let (value, retired) = self.allocate_value(key);
-        if retired {
+        let value = self.allocate_value(key);
+        if self.is_exhausted(key) {
             self.active[slot] = self.new_key(None);
         }
         Invocation::Send { key, value }
     }
 
-    /// Allocates a value to send to `key`. Also returns whether the key must now be retired.
-    fn allocate_value(&mut self, key: KeyId) -> (u64, bool) {
-        let writes = &mut self.keys[key as usize].writes;
-        *writes += 1;
+    /// Allocates a value to send to `key`.
+    fn allocate_value(&mut self, key: KeyId) -> u64 {
+        self.keys[key as usize].writes += 1;
         self.next_value += 1;
-        (self.next_value - 1, *writes >= self.settings.max_writes_per_key)
+        self.next_value - 1
+    }
+
+    /// Returns whether a key has had all its sends, and must be retired.
+    fn is_exhausted(&self, key: KeyId) -> bool {
+        self.keys[key as usize].writes >= self.settings.max_writes_per_key
     }
 
     fn new_key(&mut self, group: Option<u32>) -> KeyId {

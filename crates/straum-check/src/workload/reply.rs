@@ -82,10 +82,10 @@ pub(crate) fn parse_reply(kind: RequestKind, body: &str) -> Result<Reply, String
     match kind {
         RequestKind::Init => parse_json::<EmptyOk>(body).map(|_| Reply::Init),
         RequestKind::Send => parse_json::<SendOk>(body).map(|ok| Reply::Send(ok.offset)),
-        RequestKind::Poll => parse_json::<PollOk>(body).map(|ok| Reply::Poll(ok.msgs.0)),
+        RequestKind::Poll => parse_json::<PollOk>(body).map(|ok| Reply::Poll(ok.msgs.pairs)),
         RequestKind::Commit => parse_json::<EmptyOk>(body).map(|_| Reply::Commit),
         RequestKind::List => {
-            parse_json::<ListCommittedOffsetsOk>(body).map(|ok| Reply::List(ok.offsets.0))
+            parse_json::<ListCommittedOffsetsOk>(body).map(|ok| Reply::List(ok.offsets.pairs))
         }
     }
 }
@@ -154,7 +154,9 @@ struct ListCommittedOffsetsOk {
 
 /// A JSON object indexed by key. The workload's keys are numeric, so any other field name is an
 /// error.
-struct KeyMap<T>(Vec<(KeyId, T)>);
+struct KeyMap<T> {
+    pairs: Vec<(KeyId, T)>,
+}
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for KeyMap<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -171,7 +173,7 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for KeyMap<T> {
                 while let Some(pair) = map.next_entry::<KeyId, T>()? {
                     pairs.push(pair);
                 }
-                Ok(KeyMap(pairs))
+                Ok(KeyMap { pairs })
             }
         }
         deserializer.deserialize_map(KeyMapVisitor(std::marker::PhantomData))

@@ -21,6 +21,7 @@ pub(crate) fn run(options: &AnalyzeArgs) -> Result<ExitReason> {
     let default_dir = path.with_file_name("analysis");
     let dir = options.out.as_deref().unwrap_or(&default_dir);
     fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+
     let verdict = check(&history, options.availability);
     let operations = history.operations.iter();
     let workload = operations.clone().filter(|operation| !operation.is_final);

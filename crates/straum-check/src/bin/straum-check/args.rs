@@ -151,7 +151,8 @@ pub(crate) struct TestArgs {
 pub(crate) struct KafkaArgs {
     /// Path to the broker binary. In its arguments, {dir} expands to a data directory and {port} to
     /// a port on 127.0.0.1. Without {port}, the broker must listen on port 9092.
-    #[arg(long, value_name = "FILE", value_parser = parse_executable, required_unless_present = "bootstrap")]
+    #[arg(long, value_name = "FILE", value_parser = parse_executable,
+          required_unless_present = "bootstrap")]
     pub(crate) bin: Option<PathBuf>,
     /// Number of brokers to start. They must share their storage, because clients switch between
     /// them.
@@ -290,9 +291,10 @@ pub(crate) fn join_fault_names<'a>(names: impl Iterator<Item = &'a str>) -> Stri
 }
 
 fn parse_executable(text: &str) -> Result<PathBuf, String> {
+    const EXECUTE_BITS: u32 = 0o111;
     let file = path::absolute(text).map_err(|error| error.to_string())?;
     let metadata = file.metadata().map_err(|error| error.to_string())?;
-    if !metadata.is_file() || metadata.permissions().mode() & 0o111 == 0 {
+    if !metadata.is_file() || metadata.permissions().mode() & EXECUTE_BITS == 0 {
         return Err("not an executable file; to run a script, pass its interpreter: \
                     --bin /usr/bin/python3 … -- /absolute/node.py"
             .into());

@@ -34,10 +34,12 @@ pub(crate) fn run(options: &KafkaArgs) -> Result<ExitReason> {
         context.seed,
         context.dir.display(),
     ));
+
     let mut observer = TerminalObserver::new(false, false)?;
     let mut brokers = prepare_brokers(options, &context, &mut observer)?;
     let recording = kafka::run(&settings, &mut brokers, &mut observer).context("the run failed")?;
     observer.clear_progress_line();
+
     let stderr_tails: Vec<String> = match &brokers {
         BrokersUnderTest::External(addresses) => vec![String::new(); addresses.len()],
         BrokersUnderTest::Managed(machines, _) => {

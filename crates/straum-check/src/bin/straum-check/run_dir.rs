@@ -9,6 +9,9 @@ use anyhow::{Context, Result};
 
 use crate::args;
 
+/// Random seeds are below this, so that they are easy to type.
+const RANDOM_SEED_LIMIT: u64 = 1_000_000;
+
 /// The seed, start time and output settings of a run.
 pub(crate) struct RunContext {
     pub(crate) seed: u64,
@@ -24,7 +27,7 @@ impl RunContext {
         let started_at = now_rfc3339();
         let dir = create_output_dir(options.out.as_deref(), &started_at)
             .context("cannot create the output directory")?;
-        let seed = options.seed.unwrap_or_else(|| fastrand::u64(..1_000_000));
+        let seed = options.seed.unwrap_or_else(|| fastrand::u64(..RANDOM_SEED_LIMIT));
         Ok(Self { seed, started_at, dir, json: options.json })
     }
 }

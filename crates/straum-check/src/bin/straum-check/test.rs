@@ -29,6 +29,7 @@ pub(crate) fn run(options: &TestArgs) -> Result<ExitReason> {
         context.seed,
         context.dir.display(),
     ));
+
     let stderr = StderrSettings { log_dir: Some(context.dir.clone()), echo: options.log_stderr };
     let binary = options.bin.clone();
     let args = options.node_args.clone();
@@ -42,6 +43,7 @@ pub(crate) fn run(options: &TestArgs) -> Result<ExitReason> {
     let stderr_tails: Vec<String> =
         (0..settings.node_count).map(|node| nodes.stderr_tail(node).join("\n")).collect();
     drop(nodes);
+
     let latency = format!("{} ms, {:?}", options.latency, options.latency_dist).to_lowercase();
     let reported_options = [
         ("workload", options.workload.clone()),

@@ -10,9 +10,10 @@ use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, wa
 
 use super::reaper;
 
-/// How often a pause checks whether the process has stopped, and how many times at most before it
-/// starts over.
+/// How often a pause checks whether the process has stopped.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// The number of checks after which a pause starts over. It doubles each time, up to the maximum.
+const INITIAL_POLLS: u32 = 20;
 const MAX_POLLS: u32 = 5_000;
 
 /// A process group. Dropping it kills all its processes.
@@ -43,7 +44,7 @@ impl ProcessGroup {
     pub(crate) fn pause(&self) -> io::Result<()> {
         let changes = WaitIdOptions::STOPPED | WaitIdOptions::EXITED;
         let options = changes | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-        let mut polls = 20;
+        let mut polls = INITIAL_POLLS;
         loop {
             self.signal(Signal::STOP);
             for _ in 0..polls {

@@ -160,8 +160,9 @@ pub(crate) fn decode_with<T>(
             }
         }
 
-        // Only the first batch may start before the fetch offset, and only if it reaches that offset.
-        // Any other early record is the broker's mistake, and is kept for the checker to report.
+        // Only the first batch may start before the fetch offset, and only if it reaches that
+        // offset. Any other early record is the broker's mistake, and is kept for the checker to
+        // report.
         let is_skipped = |offset: Offset| {
             is_first && decoded.next_offset > fetch_offset && offset < fetch_offset
         };
@@ -173,8 +174,8 @@ pub(crate) fn decode_with<T>(
     Ok(fetched)
 }
 
-/// Returns the last transaction of a batch's producer that was aborted and started no later than the
-/// batch. The batch belongs to that transaction, unless its marker came in between.
+/// Returns the last transaction of a batch's producer that was aborted and started no later than
+/// the batch. The batch belongs to that transaction, unless its marker came in between.
 fn last_aborted_transaction<T>(
     aborted: &[AbortedTransaction],
     batch: &DecodedBatch<T>,

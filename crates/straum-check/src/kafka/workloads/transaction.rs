@@ -23,7 +23,8 @@ use crate::kafka::wire::requests::{
 /// `transaction.timeout.ms`: the time after which the broker aborts an open transaction.
 pub(super) const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How long a transaction stays open so that the batches of a throttled connection can leak into it.
+/// How long a transaction stays open so that the batches of a throttled connection can leak into
+/// it.
 const THROTTLED_BATCHES_WAIT: Duration = Duration::from_secs(1);
 
 pub(crate) struct TransactionalProducer<'r> {

@@ -3,9 +3,16 @@
 use std::fmt::Write;
 
 use super::scale::{Scale, Unit, format_with_unit};
-use super::{BOTTOM, Plot, time_axis_end};
+use super::{BOTTOM, Bar, LABEL_BASELINE_SHIFT, Plot, time_axis_end};
 use crate::report::FinishedRun;
 use crate::report::html::{render_figure, render_legend};
+
+/// The peak's label is left of its marker beyond this x coordinate, so that it fits in the chart.
+const LABEL_FLIP_X: f64 = 300.0;
+/// The distance between the peak's marker and its label.
+const LABEL_GAP: f64 = 8.0;
+/// Keeps the label below the top of the plot.
+const MIN_LABEL_Y: f64 = 34.0;
 
 pub(in crate::report) fn render_chart(run: &FinishedRun<'_>) -> String {
     let series = &run.measurements.series;
@@ -29,10 +36,9 @@ fn render_bars(plot: &Plot<'_>, lags: &[Option<f64>]) -> String {
     let mut path = String::new();
     for (index, lag) in lags.iter().enumerate() {
         if let Some(lag) = lag.filter(|lag| *lag > 0.0) {
-            let (from, to) = plot.bucket_x_range(index, lags.len());
-            let width = (to - from - 0.4).max(0.4);
+            let Bar { left, width } = plot.bar(index, lags.len());
             let height = (BOTTOM - plot.value_to_y(lag)).max(1.0);
-            let _ = write!(path, "M{from:.1} {BOTTOM}v-{height:.1}h{width:.1}v{height:.1}z");
+            let _ = write!(path, "M{left:.1} {BOTTOM}v-{height:.1}h{width:.1}v{height:.1}z");
         }
     }
     format!("<path class=\"bar lag\" d=\"{path}\"/>")
@@ -43,15 +49,16 @@ fn render_peak_marker(plot: &Plot<'_>, lags: &[Option<f64>]) -> String {
     let points = lags.iter().enumerate().filter_map(|(index, lag)| Some((index, (*lag)?)));
     let worst = points.max_by(|(_, a), (_, b)| a.total_cmp(b)).filter(|(_, lag)| *lag > 0.0);
     let Some((index, lag)) = worst else { return String::new() };
-    let (from, to) = plot.bucket_x_range(index, lags.len());
-    let x = f64::midpoint(from, to);
+    let x = plot.bucket_x_middle(index, lags.len());
     let y = plot.value_to_y(lag);
-    let (anchor, shift) = if x > 300.0 { ("end", -8.0) } else { ("start", 8.0) };
+    let is_label_left = x > LABEL_FLIP_X;
+    let anchor = if is_label_left { "end" } else { "start" };
+    let shift = if is_label_left { -LABEL_GAP } else { LABEL_GAP };
     format!(
         "<circle class=\"dot\" cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"4\"/>\
          <text class=\"mark\" x=\"{:.1}\" y=\"{:.1}\" text-anchor=\"{anchor}\">{}</text>",
         x + shift,
-        (y + 4.0).max(34.0),
+        (y + LABEL_BASELINE_SHIFT).max(MIN_LABEL_Y),
         format_with_unit(Unit::Milliseconds, lag)
     )
 }

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use super::scale::{Scale, Unit};
-use super::{BOTTOM, Plot, time_axis_end};
+use super::{BOTTOM, Bar, Plot, time_axis_end};
 use crate::report::FinishedRun;
 use crate::report::html::{render_figure, render_legend};
 
@@ -44,13 +44,12 @@ fn render_bars(plot: &Plot<'_>, columns: [&Vec<f64>; 3]) -> String {
     let count = columns[0].len();
     let mut paths = [String::new(), String::new(), String::new()];
     for index in 0..count {
-        let (from, to) = plot.bucket_x_range(index, count);
-        let width = (to - from - 0.4).max(0.4);
+        let Bar { left, width } = plot.bar(index, count);
         let mut base = BOTTOM;
         for (path, values) in paths.iter_mut().zip(columns) {
             if values[index] > 0.0 {
                 let height = (BOTTOM - plot.value_to_y(values[index])).max(MIN_BAR_HEIGHT);
-                let _ = write!(path, "M{from:.1} {base:.1}v-{height:.1}h{width:.1}v{height:.1}z");
+                let _ = write!(path, "M{left:.1} {base:.1}v-{height:.1}h{width:.1}v{height:.1}z");
                 base -= height;
             }
         }

@@ -2,6 +2,12 @@
 
 use crate::report::formatting::{format_duration_ms, format_three_digits};
 
+/// The most intervals between ticks on a linear scale.
+const MAX_VALUE_INTERVALS: f64 = 4.0;
+
+/// The most ticks on any axis.
+const MAX_TICKS: usize = 20;
+
 /// A mapping from values to heights on the vertical axis.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Scale {
@@ -22,7 +28,7 @@ pub(super) enum Scale {
 impl Scale {
     /// Creates a linear scale that ends at a round number at or above `max`.
     pub(super) fn linear(max: f64) -> Self {
-        let step = nice_tick_step(max / 4.0);
+        let step = nice_tick_step(max / MAX_VALUE_INTERVALS);
         Self::Linear { max: step * (max / step).ceil().max(1.0) }
     }
 
@@ -47,7 +53,7 @@ impl Scale {
     pub(super) fn ticks(self) -> Vec<f64> {
         match self {
             Self::Linear { max } => {
-                let step = nice_tick_step(max / 4.0);
+                let step = nice_tick_step(max / MAX_VALUE_INTERVALS);
                 tick_values(step, max)
             }
             Self::Log { from, to } => (from..=to).map(|power| 10_f64.powi(power)).collect(),
@@ -64,13 +70,14 @@ fn clamp_exponent(power: f64) -> i32 {
 pub(super) fn nice_tick_step(min: f64) -> f64 {
     let min = min.max(1e-3);
     let decade = 10_f64.powf(min.log10().floor());
+    // The comparisons here and in `tick_values` allow for rounding errors.
     let factor = [1.0, 2.0, 5.0].into_iter().find(|factor| factor * decade >= min * 0.999);
     factor.unwrap_or(10.0) * decade
 }
 
 pub(super) fn tick_values(step: f64, max: f64) -> Vec<f64> {
     let ticks = std::iter::successors(Some(0.0), |tick| Some(tick + step));
-    ticks.take_while(|tick| *tick <= max * 1.001).take(20).collect()
+    ticks.take_while(|tick| *tick <= max * 1.001).take(MAX_TICKS).collect()
 }
 
 /// The unit of a chart's values.

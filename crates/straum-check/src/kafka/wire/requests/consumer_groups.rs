@@ -69,7 +69,9 @@ pub(crate) fn heartbeat(
     member: MemberIdentity<'_>,
     fields: Option<HeartbeatFields<'_>>,
 ) -> Request<HeartbeatResponse> {
-    let body = write_member_fields(member).i8(COMPACT_NULL).i8(COMPACT_NULL); // instance ID, rack ID
+    let body = write_member_fields(member)
+        .i8(COMPACT_NULL) // instance ID
+        .i8(COMPACT_NULL); // rack ID
     let body = match fields {
         None => body
             .i32(UNCHANGED_TIMEOUT_MS)

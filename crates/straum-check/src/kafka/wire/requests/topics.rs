@@ -126,8 +126,9 @@ pub(crate) struct DescribeConfigsResponse {
 /// Builds a `DescribeConfigs` request for all configs of a topic.
 pub(crate) fn describe_configs(topic: &str) -> Request<DescribeConfigsResponse> {
     const DYNAMIC_TOPIC_CONFIG: i8 = 1;
+    // A null list of names requests all configs.
     let body = ByteWriter::default()
-        .array([topic], |writer, topic| writer.i8(TOPIC_RESOURCE_TYPE).string(topic).null_array()); // all configs
+        .array([topic], |writer, topic| writer.i8(TOPIC_RESOURCE_TYPE).string(topic).null_array());
     let include_synonyms = false;
     build_request(DESCRIBE_CONFIGS, body.bool(include_synonyms), |reader| {
         read_single_result(reader, |reader| {

@@ -82,8 +82,8 @@ impl ShareGroup {
         Err(io::Error::other(format!("share group {} assigned no partitions", self.name)))
     }
 
-    /// Sends the heartbeats of all members until the workload ends. This loop has its own thread, so
-    /// that consumers keep fetching while the coordinator is unavailable.
+    /// Sends the heartbeats of all members until the workload ends. This loop has its own thread,
+    /// so that consumers keep fetching while the coordinator is unavailable.
     pub(crate) fn run_heartbeats(&self, run: &SharedRunState) {
         let mut coordinator = Client::for_group_coordinator(run, &self.name);
         let mut epochs = vec![JOIN_EPOCH; self.members.len()];
