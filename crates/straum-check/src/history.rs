@@ -155,6 +155,9 @@ impl Operation {
 /// Error code for an operation whose client did not wait for the response.
 pub const ABANDONED: i64 = -1;
 
+/// The error text of an operation that was abandoned because its Maelstrom client crashed.
+pub(crate) const CLIENT_CRASHED: &str = "the client crashed";
+
 /// Error code for a poll that was rejected because its offset is out of range.
 pub const OUT_OF_RANGE: i64 = -2;
 

@@ -7,7 +7,9 @@ use super::formatting::{
     format_timestamp, pluralize, truncate,
 };
 use super::html::escape;
-use super::summary::{describe_compaction, describe_queue, format_fault_counts, verdict_sentence};
+use super::summary::{
+    describe_compaction, describe_queue, format_fault_counts, outcome_notes, verdict_sentence,
+};
 use super::{FinishedRun, anomalies, charts, timeline};
 use crate::checker::Validity;
 use crate::history::ProtocolViolation;
@@ -220,10 +222,13 @@ fn render_operations_table(run: &FinishedRun<'_>) -> String {
         }
         rows.push_str("</tr>");
     }
-    let table = format!(
+    let mut table = format!(
         "<table class=\"figures\"><thead><tr><th></th><th>ok</th><th>fail</th><th>info</th>\
          <th>p50</th><th>p95</th><th>p99</th><th>max</th></tr></thead><tbody>{rows}</tbody></table>"
     );
+    for note in outcome_notes(run) {
+        let _ = write!(table, "<p class=\"note\">{}</p>", escape(note));
+    }
     format!(
         "<section><h2>Summary</h2>{}</section>\n",
         super::html::render_figure("Outcomes and latency by operation", "", &table)

@@ -8,7 +8,7 @@ use super::formatting::{
 };
 use super::{FinishedRun, report_path, timeline};
 use crate::checker::{Finding, Validity};
-use crate::history::NodeCrash;
+use crate::history::{CLIENT_CRASHED, NodeCrash, Outcome};
 use crate::measure::{CompactionStats, LatencyStats, MessageLoss, OperationKind, OutcomeCounts};
 
 /// Number of findings shown with an example. Any further findings are listed by name only.
@@ -151,7 +151,29 @@ fn operations_table(run: &FinishedRun<'_>) -> Vec<String> {
     let all = operation_row("all", measurements.all_operations, None);
     let ok_percent = measurements.ok_fraction.map_or("none".to_owned(), format_percent);
     lines.push(format!("{}   {ok_percent} ok", all.trim_end()));
+    lines.extend(outcome_notes(run).into_iter().map(|note| format!("  {note}")));
     lines
+}
+
+/// Explains the `crash` and `info` counts, if there are any. Both look like failures, but occur in
+/// a valid run without faults.
+pub(super) fn outcome_notes(run: &FinishedRun<'_>) -> Vec<&'static str> {
+    let mut notes = Vec::new();
+    let crashes = run.measurements.operations.get(&OperationKind::Crash);
+    if crashes.is_some_and(|crashes| crashes.total() > 0) {
+        notes.push("crash: the workload crashes its own clients on purpose; no node is affected");
+    }
+    if run.measurements.all_operations.info > 0 {
+        let has_other_cause = run.history.operations.iter().any(|operation| {
+            matches!(&operation.outcome, Outcome::Info(error) if error.text != CLIENT_CRASHED)
+        });
+        notes.push(if has_other_cause {
+            "info: outcome unknown, as after a timeout or a client crash; not an anomaly in itself"
+        } else {
+            "info: outcome unknown, because the client crashed before the response; not an error"
+        });
+    }
+    notes
 }
 
 fn operation_row(name: &str, outcomes: OutcomeCounts, latency: Option<&LatencyStats>) -> String {

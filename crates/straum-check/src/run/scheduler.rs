@@ -3,7 +3,7 @@
 
 use fastrand::Rng;
 
-use crate::history::{Action, KeyId};
+use crate::history::{Action, CLIENT_CRASHED, KeyId};
 use crate::network::Envelope;
 use crate::run::nodes::NodeTracker;
 use crate::run::phases::Phase;
@@ -252,7 +252,7 @@ impl<'a> Scheduler<'a> {
     }
 
     fn crash_client(&mut self, now: Nanos, worker: usize) {
-        self.workers.abandon_request(now, worker, "the client crashed");
+        self.workers.abandon_request(now, worker, CLIENT_CRASHED);
         self.workers.record_operation(now, worker, Action::Crash);
         self.replace_client(worker, now);
     }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 use straum_check::checker::{Anomaly, Finding, Validity, Verdict};
 use straum_check::history::{
-    Action, Fault, History, Message, NodeCrash, Operation, OperationError, Outcome,
+    ABANDONED, Action, Fault, History, Message, NodeCrash, Operation, OperationError, Outcome,
 };
 use straum_check::measure::measure;
 use straum_check::network::{Address, Envelope, MessageCounts, TracedMessage};
@@ -160,6 +160,31 @@ fn rerun_command_does_not_repeat_seed() {
     let test_run = ReportFixture::new("seed", valid_verdict());
     let text = test_run.with_run("straum-check test --seed 42", |run| render_summary(run, false));
     assert!(text.ends_with(" straum-check test --seed 42\n"), "{text}");
+}
+
+#[test]
+fn crash_and_info_are_explained_only_if_they_occur() {
+    let mut test_run = ReportFixture::new("notes", valid_verdict());
+    let outputs = |test_run: &ReportFixture| {
+        let summary = test_run.with_run("straum-check test", |run| render_summary(run, false));
+        [summary, test_run.write_page()]
+    };
+    let info = |code, text: &str| Outcome::Info(OperationError { code, text: text.to_owned() });
+    for output in outputs(&test_run) {
+        assert!(!output.contains("crash: the") && !output.contains("info: outcome"), "{output}");
+    }
+
+    test_run.history.operations[2].outcome = info(ABANDONED, "the client crashed");
+    test_run.history.operations.push(Operation::new(5, 0, 3 * SECOND, Action::Crash));
+    for output in outputs(&test_run) {
+        assert!(output.contains("crash: the workload crashes its own clients"), "{output}");
+        assert!(output.contains("info: outcome unknown, because the client crashed"), "{output}");
+    }
+
+    test_run.history.operations[1].outcome = info(0, "timed out after 5 s");
+    for output in outputs(&test_run) {
+        assert!(output.contains("info: outcome unknown, as after a timeout"), "{output}");
+    }
 }
 
 #[test]
