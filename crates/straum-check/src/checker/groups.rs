@@ -108,15 +108,10 @@ fn check_unprocessed_messages<'h>(
         let evidence: Vec<_> =
             [send].into_iter().chain(skipping_assign.map(|assign| assign.operation)).collect();
         findings.add(AnomalyKind::Unprocessed, Some(key), &evidence, || {
-            let suffix = skipping_assign.map_or_else(
-                String::new,
-                |&OffsetObservation { offset: position, operation: assign }| {
-                    format!(
-                        "; {} resumed at offset {position} (op {assign})",
-                        labels.format_process(assign)
-                    )
-                },
-            );
+            let suffix = skipping_assign.map_or_else(String::new, |assign| {
+                let process = labels.format_process(assign.operation);
+                format!("; {process} resumed at offset {} (op {})", assign.offset, assign.operation)
+            });
             format!(
                 "{}: {} was acknowledged at offset {offset} ({}), but group {group} consumes this \
                  key and never received it{suffix}",

@@ -23,8 +23,8 @@ pub(super) fn check<'h>(
         for message in &log.messages {
             let Some(send) = message.send.map(|send| &history.operations[send]) else { continue };
             if let Some(sequence) = send.sequence {
-                let sent = by_producer.entry(send.process).or_default();
-                sent.push(SequencedMessage { sequence, message });
+                let messages = by_producer.entry(send.process).or_default();
+                messages.push(SequencedMessage { sequence, message });
             }
         }
         for sent in by_producer.values_mut() {

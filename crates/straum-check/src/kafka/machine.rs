@@ -15,7 +15,6 @@ use fastrand::Rng;
 use self::broker::BrokerProcess;
 use self::disk::LoopDisk;
 use self::proxy::FaultProxy;
-
 use crate::kafka::fault::{BrokerFaultKind, BrokerFaultStep};
 use crate::kafka::wire::probe::is_responsive;
 

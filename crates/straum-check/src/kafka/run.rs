@@ -12,16 +12,11 @@ use std::time::Duration;
 
 use self::nemesis::Nemesis;
 use self::settings::{BrokersUnderTest, KafkaRunSettings};
-
 use crate::history::NodeCrash;
 use crate::kafka::fault::{BrokerFaultKind, BrokerFaultSchedule};
 use crate::kafka::state::leaders::LeaderCache;
 use crate::kafka::state::{RECOVERY_TIMEOUT, SharedRunState};
-use crate::kafka::workloads::consumer;
-use crate::kafka::workloads::groups;
-use crate::kafka::workloads::member;
-use crate::kafka::workloads::quota;
-use crate::kafka::workloads::share;
+use crate::kafka::workloads::{consumer, groups, member, quota, share};
 use crate::network::MessageCounts;
 use crate::run::{RunObserver, RunProgress, RunRecording};
 use crate::time::Nanos;
@@ -59,7 +54,6 @@ pub fn run(
         groups = groups::plan_groups(&run);
     }
     setup::wait_for_coordinators(&run, &groups);
-
     if has_quotas {
         quota::require_support(&run)?;
     }

@@ -12,7 +12,6 @@ use std::time::{Duration, Instant, SystemTime};
 
 use self::leaders::LeaderCache;
 use self::topics::TopicLayout;
-
 use crate::history::{
     Action, Fault, History, KeyId, Offset, Operation, OperationError, Outcome, ProtocolRule,
     ProtocolViolation,

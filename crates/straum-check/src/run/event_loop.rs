@@ -220,7 +220,7 @@ impl<'a, C: Cluster> EventLoop<'a, C> {
             }
             Address::Node(_) => {}
             Address::Client(INIT_CLIENT) => {
-                self.nodes.handle_init_reply(envelope.src, &envelope.body)
+                self.nodes.handle_init_reply(envelope.src, &envelope.body);
             }
             Address::Client(client) => self.handle_reply(now, client, &envelope),
             Address::Service(service) => {

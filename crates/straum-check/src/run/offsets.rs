@@ -23,7 +23,7 @@ impl HighestOffsets {
     pub(super) fn observe(&mut self, action: &Action) {
         match action {
             Action::Send { key, offset: Some(offset), .. } => {
-                self.update_max(*key, *offset, NO_OFFSET)
+                self.update_max(*key, *offset, NO_OFFSET);
             }
             Action::Poll { messages, .. } => {
                 for (key, messages) in messages {

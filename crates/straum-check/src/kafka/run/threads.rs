@@ -10,8 +10,6 @@ use crate::kafka::client::Client;
 use crate::kafka::state::SharedRunState;
 use crate::kafka::wire::requests::topics;
 use crate::kafka::wire::requests::transactions::TransactionProtocol;
-use crate::kafka::workloads::admin;
-use crate::kafka::workloads::consumer;
 use crate::kafka::workloads::groups::{self, ConsumerGroup};
 use crate::kafka::workloads::member::GroupMember;
 use crate::kafka::workloads::producer::IdempotentProducer;
@@ -19,8 +17,7 @@ use crate::kafka::workloads::recreated_topic::{self, RecreatedTopicClient};
 use crate::kafka::workloads::share::consumer::ShareConsumer;
 use crate::kafka::workloads::share::group::ShareGroup;
 use crate::kafka::workloads::transaction::TransactionalProducer;
-use crate::kafka::workloads::transaction_writer;
-use crate::kafka::workloads::zombie;
+use crate::kafka::workloads::{admin, consumer, transaction_writer, zombie};
 
 pub(super) fn start_clients<'s, 'r: 's>(
     scope: &'s Scope<'s, 'r>,

@@ -368,7 +368,7 @@ pub(crate) fn record_final_offsets(run: &SharedRunState, groups: &[ConsumerGroup
         match Client::for_group_coordinator(run, name).call_with_retry(&request, error_codes) {
             Err(error) => return run.record_outcome(index, Outcome::Info(error), |_| ()),
             Ok(response) => {
-                committed_offsets.extend(last_consumed_offsets(offsets_by_key(run, response)))
+                committed_offsets.extend(last_consumed_offsets(offsets_by_key(run, response)));
             }
         }
     }

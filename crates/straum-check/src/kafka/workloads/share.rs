@@ -9,7 +9,6 @@ use std::io;
 
 use self::consumer::ShareConsumer;
 use self::group::ShareGroup;
-
 use super::topic_creation::CREATE_TOPICS_TIMEOUT;
 use crate::history::share::ShareAction;
 use crate::history::{Action, KeyId};

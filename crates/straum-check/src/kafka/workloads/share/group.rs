@@ -8,8 +8,7 @@ use crate::kafka::client::{Client, RESPONSE_TIMEOUT, to_operation_error};
 use crate::kafka::state::{OperationContext, SharedRunState, back_off};
 use crate::kafka::wire::errors::{ErrorClass, classify_error, error_name};
 use crate::kafka::wire::requests::consumer_groups::{JOIN_EPOCH, MemberIdentity, TopicId};
-use crate::kafka::wire::requests::share;
-use crate::kafka::wire::requests::topics;
+use crate::kafka::wire::requests::{share, topics};
 use crate::kafka::workloads::topic_creation::{CREATE_TOPICS_TIMEOUT, create_topics_with_configs};
 
 /// The `share.record.lock.duration.ms` of every group: the shortest that brokers allow.
