@@ -223,4 +223,4 @@ class KafkaCluster(Cluster):
             "share.coordinator.state.topic.min.isr": 2,
         }
         arguments = [f"{name}={value}" for name, value in properties.items()] + self.properties
-        self.spawn(index, [ROOT / "clients/kafka", self.data / f"kafka-{index}", self.ports[index], *arguments])
+        self.spawn(index, [ROOT / "tests/lib/kafka", self.data / f"kafka-{index}", self.ports[index], *arguments])

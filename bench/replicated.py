@@ -62,7 +62,7 @@ def parse_arguments():
 def install(options):
     WORK_DIR.mkdir(parents=True, exist_ok=True)
     build_straum()
-    build(["bash", "-c", ". clients/common.sh && install_client kafka"])
+    build(["bash", "-c", ". tests/lib/common.sh && install_client kafka"])
     if {"straum-journal", "straum-bucket"} & set(options.servers) and not MINIO.exists():
         build("go install github.com/minio/minio@latest", env={"GOBIN": str(MINIO.parent)})
     postgres_bin_dir()

@@ -23,7 +23,7 @@ LIBRDKAFKA = WORK_DIR / "librdkafka"
 CERTIFICATES = WORK_DIR / "certificates"
 
 KAFKA = (
-    f"{ROOT}/clients/kafka DIR PORT listeners=PLAINTEXT://127.0.0.1:PORT,SSL://127.0.0.1:TLS,CONTROLLER://127.0.0.1:NEXT "
+    f"{ROOT}/tests/lib/kafka DIR PORT listeners=PLAINTEXT://127.0.0.1:PORT,SSL://127.0.0.1:TLS,CONTROLLER://127.0.0.1:NEXT "
     "listener.security.protocol.map=PLAINTEXT:PLAINTEXT,SSL:SSL,CONTROLLER:PLAINTEXT "
     f"ssl.keystore.type=PEM ssl.keystore.location={CERTIFICATES}/server.both.pem"
 )
@@ -57,8 +57,8 @@ def install(servers):
         go = {"GOBIN": str(WORK_DIR / "bin")}
         build("go install github.com/nats-io/natscli/nats@latest", env=go)
         build("go install github.com/nats-io/nats-server/v2@latest", env=go)
-    build(["bash", "-c", ". clients/common.sh && install_client kafka && install_client franz-go"])
-    build([ROOT / "clients/security/certificates", CERTIFICATES])
+    build(["bash", "-c", ". tests/lib/common.sh && install_client kafka && install_client franz-go"])
+    build([ROOT / "tests/security/certificates", CERTIFICATES])
     if not (LIBRDKAFKA / "examples/rdkafka_performance").exists():
         install_librdkafka()
 

@@ -38,9 +38,9 @@ jobs:
         with:
           persist-credentials: false
       - name: Build the binary, the image and the wheel
-        run: contrib/release "$CPU"
+        run: deploy/release "$CPU"
       - name: Test the wheel
-        run: WHEEL=$(echo "$PWD"/target/release-files/*.whl) clients/deploy/wheel
+        run: WHEEL=$(echo "$PWD"/target/release-files/*.whl) tests/packaging/wheel
       - name: Compute checksums
         working-directory: target/release-files
         run: sha256sum straum-* > "SHA256SUMS-$CPU"
@@ -58,8 +58,8 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: helm lint --strict contrib/helm/straum
-      - run: helm package contrib/helm/straum --destination target/release-files
+      - run: helm lint --strict deploy/helm/straum
+      - run: helm package deploy/helm/straum --destination target/release-files
       - uses: actions/upload-artifact@v4
         with:
           name: straum-chart

@@ -1,7 +1,7 @@
 //! Parses and encodes the individual records of a batch. Never modifies a batch.
 //!
 //! A batch that one client cannot read blocks that client's consumers forever, so parsing and
-//! decompression are as strict as the strictest client. `clients/java-reader` fuzzes them.
+//! decompression are as strict as the strictest client. `tests/clients/java-reader` fuzzes them.
 
 #![expect(clippy::inline_always, reason = "saves a Produce request about 1 % of its instructions")]
 

@@ -16,7 +16,7 @@ fn entrypoint(dir: &Path) -> Command {
     let binary = Path::new(env!("CARGO_BIN_EXE_straum"));
     let path = format!("{}:{}", binary.parent().unwrap().display(), env!("PATH"));
     let mut command = isolated_command("bash");
-    command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../../contrib/image/run")).env("PATH", path);
+    command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/image/run")).env("PATH", path);
     command.env("STRAUM_SERVER_MONITOR", "127.0.0.1:0"); // Another test may hold the default port.
     command.env("KAFKA_LOG_DIRS", dir.join("data"));
     command

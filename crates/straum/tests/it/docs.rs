@@ -42,8 +42,15 @@ fn find_files(dir: &Path, extension: &str) -> Vec<PathBuf> {
 
 /// Returns the text of every Markdown page, by path.
 fn read_markdown_pages() -> BTreeMap<PathBuf, String> {
-    let others =
-        ["README", "ARCHITECTURE", "CHANGELOG", "CONTRIBUTING", "SECURITY", "clients/README"];
+    let others = [
+        "README",
+        "ARCHITECTURE",
+        "CHANGELOG",
+        "CONTRIBUTING",
+        "SECURITY",
+        "deploy/README",
+        "tests/README",
+    ];
     let mut paths = find_files(&repository_root().join("docs"), "md");
     paths.extend(others.map(|name| repository_root().join(format!("{name}.md"))));
     paths.into_iter().map(|path| (path.clone(), fs::read_to_string(path).unwrap())).collect()
@@ -155,7 +162,7 @@ fn metrics_reference_is_up_to_date() {
 fn pages_dashboard_and_alerts_mention_only_existing_metrics() {
     let reference = read_repository_file("docs/reference/metrics.md");
     let mut texts = read_markdown_pages();
-    for path in ["contrib/monitoring/alerts.yml", "contrib/monitoring/dashboard.json"] {
+    for path in ["deploy/monitoring/alerts.yml", "deploy/monitoring/dashboard.json"] {
         texts.insert(path.into(), read_repository_file(path));
     }
     for (path, text) in texts.iter().filter(|(path, _)| !path.ends_with("CHANGELOG.md")) {
@@ -189,18 +196,18 @@ fn each_alert_has_a_paragraph_and_a_test() {
         let text = read_repository_file(path);
         text.lines().filter_map(|line| line.trim().strip_prefix(prefix)).map(Into::into).collect()
     };
-    let alerts = names("contrib/monitoring/alerts.yml", "- alert: Straum");
+    let alerts = names("deploy/monitoring/alerts.yml", "- alert: Straum");
     assert!(alerts.len() > 10);
     assert_eq!(alerts, names("docs/operations/monitoring.md", "### Straum"));
-    assert_eq!(alerts, names("contrib/monitoring/alerts.test.yml", "alertname: Straum"));
+    assert_eq!(alerts, names("deploy/monitoring/alerts.test.yml", "alertname: Straum"));
 }
 
 #[test]
 fn image_tags_match_the_version() {
     let mut texts = read_markdown_pages();
-    let compose = repository_root().join("contrib/compose.yaml");
+    let compose = repository_root().join("deploy/compose.yaml");
     texts.insert(compose.clone(), fs::read_to_string(compose).unwrap());
-    let chart = include_str!("../../../../contrib/helm/straum/Chart.yaml");
+    let chart = include_str!("../../../../deploy/helm/straum/Chart.yaml");
     assert!(chart.contains(concat!("appVersion: ", env!("CARGO_PKG_VERSION"), "\n")));
     for (path, text) in texts {
         let tag = concat!("straum:", env!("CARGO_PKG_VERSION"));

@@ -1,5 +1,5 @@
-//! Batches that a client cannot read, most of them found by `clients/java-reader`. Each test pairs
-//! them with a similar batch that is valid.
+//! Batches that a client cannot read, most of them found by `tests/clients/java-reader`. Each test
+//! pairs them with a similar batch that is valid.
 
 use std::io::Write;
 

@@ -1,0 +1,29 @@
+import java.time.Duration;
+import java.util.List;
+import org.apache.kafka.clients.consumer.AcknowledgeType;
+import org.apache.kafka.clients.consumer.KafkaShareConsumer;
+import org.apache.kafka.common.serialization.StringDeserializer;
+
+/** A share consumer for tests/clients/queues. Arguments: BOOTSTRAP TOPIC GROUP [stall]. */
+final class Work {
+  public static void main(String[] args) throws Exception {
+    var config = Auth.config(args[0], "group.id", args[2], "share.acknowledgement.mode", "explicit");
+    var strings = new StringDeserializer();
+    try (var consumer = new KafkaShareConsumer<>(config, strings, strings)) {
+      consumer.subscribe(List.of(args[1]));
+      while (true) {
+        for (var record : consumer.poll(Duration.ofSeconds(1))) {
+          int deliveryCount = record.deliveryCount().orElseThrow();
+          System.out.println(record.value() + " " + deliveryCount);
+          if (args.length > 3) Thread.sleep(Long.MAX_VALUE);
+          consumer.acknowledge(record, outcome(record.value().split(" "), deliveryCount));
+        }
+      }
+    }
+  }
+
+  private static AcknowledgeType outcome(String[] job, int deliveryCount) {
+    if (deliveryCount < Integer.parseInt(job[1])) return AcknowledgeType.RELEASE;
+    return job[2].equals("accept") ? AcknowledgeType.ACCEPT : AcknowledgeType.REJECT;
+  }
+}

@@ -1,0 +1,15 @@
+// Client security settings, from the environment that tests/security/auth.sh exports.
+import { readFileSync } from 'node:fs'
+
+const { TLS_FILES, SASL_MECHANISM: mechanism, SASL_USER: username, SASL_PASSWORD: password } = process.env
+const file = name => readFileSync(`${TLS_FILES}/${name}`, 'utf8')
+
+export function securitySettings() {
+  if (!TLS_FILES) return {}
+  const ssl = { ca: [file('ca.pem')] }
+  if (!mechanism) return { ssl: { ...ssl, cert: file('client.pem'), key: file('client.key') } }
+  if (mechanism === 'OAUTHBEARER') {
+    return { ssl, sasl: { mechanism: 'oauthbearer', oauthBearerProvider: async () => ({ value: file('token') }) } }
+  }
+  return { ssl, sasl: { mechanism: mechanism.toLowerCase(), username, password } }
+}
