@@ -384,7 +384,7 @@ fn shuffled_cases(rng: &mut Rng) -> Vec<Case> {
 }
 
 #[tokio::test]
-#[ignore = "takes ten minutes and needs a release build; the nightly stage worst-case runs it"]
+#[ignore = "takes ten minutes and needs a release build; nightly's resources:worst-case runs it"]
 async fn broker_and_bystander_survive() {
     rlimit::increase_nofile_limit(20_000).unwrap();
     let memory_mb = setting("MEMORY_MB").unwrap_or(256);
