@@ -3,15 +3,19 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "only a benchmark runs this example")]
 
-#[expect(dead_code, reason = "this example needs only a few of the test helpers")]
-#[path = "../../straum/tests/it/common.rs"]
-mod common;
+#[expect(dead_code, unused_imports, reason = "this example needs only a few of the test helpers")]
+#[path = "../../straum/tests/it"]
+mod it {
+    pub(crate) mod common;
+}
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use common::{
+use it::common;
+
+use crate::common::{
     Client, NON_IDEMPOTENT, batch, encode_frame, fetch_request, open_broker, produce_request,
 };
 

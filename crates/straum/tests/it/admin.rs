@@ -4,50 +4,29 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use kafka_protocol::error::ResponseError::{self, *};
-use kafka_protocol::messages::alter_partition_reassignments_request::{
-    ReassignablePartition, ReassignableTopic,
-};
+use kafka_protocol::error::ResponseError::*;
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsAssignment;
 use kafka_protocol::messages::create_topics_request::{
     CreatableReplicaAssignment, CreatableTopicConfig,
 };
 use kafka_protocol::messages::delete_topics_request::DeleteTopicState;
-use kafka_protocol::messages::describe_quorum_request::{PartitionData, TopicData};
-use kafka_protocol::messages::elect_leaders_request::TopicPartitions;
-use kafka_protocol::messages::update_features_request::FeatureUpdateKey;
-use kafka_protocol::messages::write_txn_markers_request::{
-    WritableTxnMarker, WritableTxnMarkerTopic,
-};
 use kafka_protocol::messages::{
-    AlterPartitionReassignmentsRequest, BrokerId, CreateTopicsRequest, DeleteTopicsRequest,
-    DescribeQuorumRequest, ElectLeadersRequest, EndTxnRequest, ListConfigResourcesRequest,
-    ListPartitionReassignmentsRequest, ProducerId, TransactionalId, UpdateFeaturesRequest,
-    WriteTxnMarkersRequest,
+    CreateTopicsRequest, DeleteTopicsRequest, EndTxnRequest, ListConfigResourcesRequest,
+    ListPartitionReassignmentsRequest, TransactionalId,
 };
 
 use crate::common::{
-    Client, api_versions_request, batch_from_body, encode_records, fetch_request, in_memory_server,
-    produce_request, str_bytes, topic_name,
-};
-use crate::simulated::requests::{
-    BROKER, TOPIC, commit_transaction, create_partitions, create_topic, describe_configs,
-    init_producer, metadata, set_config,
+    Client, ConfigResource, ProducerIdAndEpoch, alter_config_request, api_versions_request,
+    broker_ids, create_partitions_request, create_topic_request, describe_configs_request,
+    describe_quorum_request, elect_leaders_request, end_txn_request, fetch_request,
+    in_memory_server, init_producer_id_request, produce_request, reassign_request, str_bytes,
+    transactional_batch, update_feature_request, write_marker_request,
 };
 use crate::write_path::run_in_every_mode;
 
-fn broker_ids(ids: &[i32]) -> Vec<BrokerId> {
-    ids.iter().copied().map(BrokerId).collect()
-}
-
-async fn live_brokers(client: &mut Client) -> Vec<i32> {
-    let brokers = client.call(&metadata("t", false), 12).await.brokers;
-    brokers.iter().map(|broker| broker.node_id.0).collect()
-}
-
 /// Returns the replicas of each partition, which must all be in sync and start with the leader.
 async fn replicas(client: &mut Client, topic: &str) -> Vec<Vec<i32>> {
-    let partitions = client.call(&metadata(topic, true), 12).await.topics.remove(0).partitions;
+    let partitions = client.metadata(topic, true).await.topics.remove(0).partitions;
     let replicas = partitions.into_iter().map(|partition| {
         assert_eq!(partition.isr_nodes, partition.replica_nodes);
         assert_eq!(partition.leader_id, partition.replica_nodes[0]);
@@ -61,7 +40,7 @@ async fn replica_counts(client: &mut Client, topic: &str) -> Vec<usize> {
 }
 
 fn create_with_factor(topic: &str, factor: i16) -> CreateTopicsRequest {
-    let mut request = create_topic(topic, 2);
+    let mut request = create_topic_request(topic, 2);
     request.topics[0].replication_factor = factor;
     request
 }
@@ -76,24 +55,6 @@ fn create_assigned(assignments: &[(i32, &[i32])]) -> CreateTopicsRequest {
     request
 }
 
-pub(crate) fn reassign(partitions: &[(i32, Option<&[i32]>)]) -> AlterPartitionReassignmentsRequest {
-    let partitions = partitions.iter().map(|(partition, ids)| {
-        let requested = ReassignablePartition::default().with_partition_index(*partition);
-        requested.with_replicas(ids.map(broker_ids))
-    });
-    let topic = ReassignableTopic::default().with_name(topic_name("t"));
-    AlterPartitionReassignmentsRequest::default()
-        .with_topics(vec![topic.with_partitions(partitions.collect())])
-}
-
-async fn reassignment_errors(
-    client: &mut Client,
-    request: AlterPartitionReassignmentsRequest,
-) -> Vec<Option<ResponseError>> {
-    let partitions = client.call(&request, 1).await.responses.remove(0).partitions;
-    partitions.iter().map(|it| ResponseError::try_from_code(it.error_code)).collect()
-}
-
 /// Terraform recreates a topic whose number of replicas differs from its configuration. Unlike
 /// Kafka, one broker accepts three replicas, which Kafka Connect asks for by default.
 #[test]
@@ -103,19 +64,19 @@ fn replication_factor_reads_back_after_every_kind_of_change() {
         let mut reader = brokers.client(1);
         let created = client.call(&create_with_factor("t", 3), 7).await.topics.remove(0);
         assert_eq!((created.error_code, created.replication_factor), (0, 3));
-        client.call(&set_config((TOPIC, "t"), "retention.ms", "5000"), 1).await;
-        client.call(&create_partitions("t", 3), 3).await;
+        client.set_config(ConfigResource::Topic("t"), "retention.ms", "5000").await;
+        client.create_partitions("t", 3).await;
         assert_eq!(replica_counts(&mut reader, "t").await, [3; 3]);
 
         let before = replicas(&mut reader, "t").await;
         let shrunk: Vec<_> = (0..).zip(before.iter().map(|ids| Some(&ids[..2]))).collect();
-        assert_eq!(reassignment_errors(&mut client, reassign(&shrunk)).await, [None; 3]);
+        assert_eq!(client.reassign_partitions(reassign_request(&shrunk)).await, [None; 3]);
         assert_eq!(reader.call(&ListPartitionReassignmentsRequest::default(), 0).await.topics, []);
-        client.call(&create_partitions("t", 4), 3).await;
+        client.create_partitions("t", 4).await;
         assert_eq!(replica_counts(&mut reader, "t").await, [2; 4]);
 
         assert_eq!(replica_counts(&mut reader, "auto").await, [1]);
-        client.call(&set_config((BROKER, ""), "default.replication.factor", "2"), 1).await;
+        client.set_config(ConfigResource::Cluster, "default.replication.factor", "2").await;
         client.call(&create_with_factor("default", -1), 7).await;
         assert_eq!(replica_counts(&mut reader, "default").await, [2, 2]);
         assert_eq!(replica_counts(&mut reader, "auto-2").await, [2]);
@@ -127,16 +88,16 @@ fn manual_assignments_read_back() {
     run_in_every_mode(|brokers| async move {
         let mut client = brokers.client(0);
         let mut reader = brokers.client(1);
-        let ids = live_brokers(&mut client).await;
+        let ids = client.live_brokers().await;
         let reversed: Vec<_> = ids.iter().copied().rev().collect();
         client.call(&create_assigned(&[(1, &reversed), (0, &ids)]), 7).await;
-        let mut grow = create_partitions("t", 3);
+        let mut grow = create_partitions_request("t", 3);
         let assignment = CreatePartitionsAssignment::default().with_broker_ids(broker_ids(&ids));
         grow.topics[0].assignments = Some(vec![assignment]);
         assert_eq!(client.call(&grow, 3).await.results[0].error_code, 0);
         assert_eq!(replicas(&mut reader, "t").await, [&ids[..], &reversed, &ids]);
 
-        client.call(&reassign(&[(2, Some(&reversed[..1]))]), 0).await;
+        client.call(&reassign_request(&[(2, Some(&reversed[..1]))]), 0).await;
         assert_eq!(replicas(&mut reader, "t").await, [&ids[..], &reversed, &reversed[..1]]);
     });
 }
@@ -164,9 +125,10 @@ async fn invalid_replicas_are_rejected() {
         );
     }
     client.create_topic("t", 3, &[]).await;
-    let request = reassign(&[(0, None), (1, Some(&[77])), (2, Some(&[1])), (3, Some(&[1]))]);
+    let request =
+        reassign_request(&[(0, None), (1, Some(&[77])), (2, Some(&[1])), (3, Some(&[1]))]);
     assert_eq!(
-        reassignment_errors(&mut client, request.with_allow_replication_factor_change(false)).await,
+        client.reassign_partitions(request.with_allow_replication_factor_change(false)).await,
         [
             NoReassignmentInProgress,
             InvalidReplicaAssignment,
@@ -181,27 +143,9 @@ async fn invalid_replicas_are_rejected() {
 async fn repeated_topic_is_reassigned_once() {
     let mut client = Client::new(&in_memory_server());
     client.create_topic("t", 2, &[]).await;
-    let mut request = reassign(&[(0, Some(&[1]))]);
-    request.topics.extend(reassign(&[(1, Some(&[1]))]).topics);
-    assert_eq!(reassignment_errors(&mut client, request).await, [None; 2]);
-}
-
-pub(crate) fn elect_leaders(partitions: &[i32]) -> ElectLeadersRequest {
-    let topic = TopicPartitions::default().with_topic(topic_name("t"));
-    ElectLeadersRequest::default()
-        .with_topic_partitions(Some(vec![topic.with_partitions(partitions.into())]))
-}
-
-pub(crate) fn describe_quorum(topic: &str) -> DescribeQuorumRequest {
-    let topic = TopicData::default().with_topic_name(topic_name(topic));
-    DescribeQuorumRequest::default()
-        .with_topics(vec![topic.with_partitions(vec![PartitionData::default()])])
-}
-
-pub(crate) fn update_feature(name: &str, level: i16) -> UpdateFeaturesRequest {
-    let update = FeatureUpdateKey::default().with_feature(str_bytes(name));
-    UpdateFeaturesRequest::default()
-        .with_feature_updates(vec![update.with_max_version_level(level)])
+    let mut request = reassign_request(&[(0, Some(&[1]))]);
+    request.topics.extend(reassign_request(&[(1, Some(&[1]))]).topics);
+    assert_eq!(client.reassign_partitions(request).await, [None; 2]);
 }
 
 #[test]
@@ -209,26 +153,28 @@ fn cluster_describes_itself_as_kafka_does() {
     run_in_every_mode(|brokers| async move {
         brokers.create_topic(0, "t", 1).await;
         let mut client = brokers.client(1);
-        let cluster_id = client.call(&metadata("t", false), 12).await.cluster_id.unwrap();
+        let cluster_id = client.metadata("t", false).await.cluster_id.unwrap();
         assert_eq!(URL_SAFE_NO_PAD.decode(cluster_id.as_bytes()).unwrap().len(), 16);
 
-        let elected = client.call(&elect_leaders(&[0, 1]), 2).await.replica_election_results;
+        let elected =
+            client.call(&elect_leaders_request(&[0, 1]), 2).await.replica_election_results;
         let errors: Vec<_> = elected[0].partition_result.iter().map(|it| it.error_code).collect();
         assert_eq!(errors, [ElectionNotNeeded.code(), UnknownTopicOrPartition.code()]);
 
-        let ids = live_brokers(&mut client).await;
-        let quorum = client.call(&describe_quorum("__cluster_metadata"), 2).await;
+        let ids = client.live_brokers().await;
+        let quorum = client.call(&describe_quorum_request("__cluster_metadata"), 2).await;
         let partition = &quorum.topics[0].partitions[0];
         assert_eq!([partition.current_voters.len(), quorum.nodes.len()], [ids.len(); 2]);
         assert_eq!(Some(&partition.leader_id.0), ids.iter().min());
-        let unknown = client.call(&describe_quorum("t"), 2).await;
+        let unknown = client.call(&describe_quorum_request("t"), 2).await;
         assert_eq!(unknown.topics[0].partitions[0].error_code, UnknownTopicOrPartition.code());
 
         let features = client.call(&api_versions_request("test", "1"), 3).await.finalized_features;
         assert!(features.iter().any(|feature| feature.name.as_str() == "metadata.version"));
         for feature in features {
             for (step, error_code) in [(0, 0), (1, InvalidUpdateVersion.code())] {
-                let request = update_feature(&feature.name, feature.max_version_level + step);
+                let request =
+                    update_feature_request(&feature.name, feature.max_version_level + step);
                 assert_eq!(client.call(&request, 2).await.error_code, error_code);
             }
         }
@@ -237,25 +183,25 @@ fn cluster_describes_itself_as_kafka_does() {
 
 #[test]
 fn every_listed_config_resource_can_be_described() {
-    const GROUP: i8 = 32;
     run_in_every_mode(|brokers| async move {
         brokers.create_topic(0, "t", 1).await;
         brokers
             .client(0)
-            .call(&set_config((GROUP, "g"), "consumer.session.timeout.ms", "50000"), 1)
+            .set_config(ConfigResource::Group("g"), "consumer.session.timeout.ms", "50000")
             .await;
         let mut client = brokers.client(1);
-        let own_id = live_brokers(&mut client).await[0].to_string();
+        let own_id = client.live_brokers().await[0].to_string();
         let listed = client.call(&ListConfigResourcesRequest::default(), 1).await.config_resources;
         let mut types = Vec::new();
         for resource in listed.iter().filter(|it| ["t", "g", &own_id].contains(&&*it.resource_name))
         {
-            let mut request = describe_configs(&resource.resource_name);
+            let mut request =
+                describe_configs_request(ConfigResource::Topic(&resource.resource_name));
             request.resources[0].resource_type = resource.resource_type;
             assert_ne!(client.call(&request, 4).await.results[0].configs, []);
             types.push(resource.resource_type);
         }
-        assert_eq!(types, [TOPIC, BROKER, 8, GROUP]);
+        assert_eq!(types, [2, 4, 8, 32], "a topic, a broker, its loggers and a group");
         assert_eq!(
             client.call(&ListConfigResourcesRequest::default(), 0).await.config_resources,
             []
@@ -267,19 +213,31 @@ fn every_listed_config_resource_can_be_described() {
 async fn config_edge_cases_have_kafka_error_codes() {
     const DELETE: i8 = 1;
     let mut client = Client::new(&in_memory_server());
-    let mut request = create_topic("t", 1);
+    let mut request = create_topic_request("t", 1);
     let config = CreatableTopicConfig::default().with_name(str_bytes("retention.ms"));
     request.topics[0].configs.push(config.with_value(None));
     assert_eq!(client.call(&request, 7).await.topics[0].error_code, InvalidConfig.code());
-    let described = client.call(&describe_configs("(invalid)"), 4).await;
+    let described =
+        client.call(&describe_configs_request(ConfigResource::Topic("(invalid)")), 4).await;
     assert_eq!(described.results[0].error_code, InvalidTopicException.code());
 
-    let mut delete_unknown = set_config((BROKER, ""), "no.such.config", "");
+    let mut delete_unknown =
+        alter_config_request(ConfigResource::Cluster, "no.such.config", Some(""));
     delete_unknown.resources[0].configs[0].config_operation = DELETE;
     for (request, error_code) in [
         (delete_unknown, 0),
-        (set_config((BROKER, "1"), "leader.replication.throttled.rate", "1000"), 0),
-        (set_config((BROKER, "1"), "advertised.listeners", "x"), InvalidRequest.code()),
+        (
+            alter_config_request(
+                ConfigResource::Broker("1"),
+                "leader.replication.throttled.rate",
+                Some("1000"),
+            ),
+            0,
+        ),
+        (
+            alter_config_request(ConfigResource::Broker("1"), "advertised.listeners", Some("x")),
+            InvalidRequest.code(),
+        ),
     ] {
         assert_eq!(client.call(&request, 1).await.responses[0].error_code, error_code);
     }
@@ -294,8 +252,8 @@ async fn empty_fields_have_kafka_error_codes() {
     let unnamed = DeleteTopicsRequest::default()
         .with_topics(vec![DeleteTopicState::default().with_name(None)]);
     assert_eq!(client.call(&unnamed, 6).await.responses[0].error_code, InvalidRequest.code());
-    let altered = client.call(&set_config((TOPIC, "a/b"), "retention.ms", "1"), 1).await;
-    assert_eq!(altered.responses[0].error_code, InvalidTopicException.code());
+    let altered = client.set_config(ConfigResource::Topic("a/b"), "retention.ms", "1").await;
+    assert_eq!(altered.error_code, InvalidTopicException.code());
     for (isolation_level, aborted) in [(0, None), (1, Some(Vec::new()))] {
         let request = fetch_request("t", &[0], 0).with_isolation_level(isolation_level);
         for version in [11, 12] {
@@ -305,45 +263,34 @@ async fn empty_fields_have_kafka_error_codes() {
     }
 }
 
-pub(crate) fn write_marker(id: ProducerId, epoch: i16, is_commit: bool) -> WriteTxnMarkersRequest {
-    let topic = WritableTxnMarkerTopic::default().with_name(topic_name("t"));
-    let marker = WritableTxnMarker::default()
-        .with_producer_id(id)
-        .with_producer_epoch(epoch)
-        .with_transaction_result(is_commit)
-        .with_topics(vec![topic.with_partition_indexes(vec![0])]);
-    WriteTxnMarkersRequest::default().with_markers(vec![marker])
-}
-
 /// Kafka aborts only the named partition, and lets the producer commit the others.
 #[test]
 fn administrator_aborts_a_whole_transaction() {
-    const IS_TRANSACTIONAL: i16 = 0x10;
     run_in_every_mode(|brokers| async move {
         brokers.create_topic(0, "t", 2).await;
         let mut client = brokers.client(0);
         let mut admin = brokers.client(1);
-        let producer = client.call(&init_producer("a"), 4).await;
+        let producer = client.call(&init_producer_id_request("a"), 4).await;
         let id = producer.producer_id;
         let epoch = producer.producer_epoch;
-        let (times, body) = encode_records(&[(1, None, "v")]);
-        let batch = batch_from_body((id.0, epoch, 0), 1, times, IS_TRANSACTIONAL, &body);
+        let producer = ProducerIdAndEpoch::from(&producer);
+        let batch = transactional_batch(producer.at_sequence(0), &[(1, None, "v")]);
         let request = produce_request("t", vec![(0, batch.clone()), (1, batch)]);
         client
             .call(&request.with_transactional_id(Some(TransactionalId(str_bytes("a")))), 12)
             .await;
 
         for (request, error_code, stable_offset) in [
-            (write_marker(id, epoch, true), InvalidRequest.code(), 0),
-            (write_marker(id, epoch + 1, false), InvalidProducerEpoch.code(), 0),
-            (write_marker(id, epoch, false), 0, 2),
-            (write_marker(id, epoch, false), 0, 2),
+            (write_marker_request(id, epoch, true), InvalidRequest.code(), 0),
+            (write_marker_request(id, epoch + 1, false), InvalidProducerEpoch.code(), 0),
+            (write_marker_request(id, epoch, false), 0, 2),
+            (write_marker_request(id, epoch, false), 0, 2),
         ] {
             let written = admin.call(&request, 1).await;
             assert_eq!(written.markers[0].topics[0].partitions[0].error_code, error_code);
             let fetched = admin.call(&fetch_request("t", &[0, 1], 0), 12).await.responses.remove(0);
             assert!(fetched.partitions.iter().all(|it| it.last_stable_offset == stable_offset));
         }
-        assert_ne!(client.call(&commit_transaction(("a", &producer)), 5).await.error_code, 0);
+        assert_ne!(client.call(&end_txn_request("a", producer, true), 5).await.error_code, 0);
     });
 }

@@ -23,11 +23,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::cli::serve_in;
-use crate::common::{Client, NON_IDEMPOTENT, batch, compressed_batch};
+use crate::common::{Client, NON_IDEMPOTENT, TxnProducer, batch, compressed_batch};
 use crate::process::{BrokerProcess, free_port, isolated_command, serve_command};
-use crate::share_groups::membership::heartbeat;
 use crate::tls::CertificateAuthority;
-use crate::transactions::TxnProducer;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_straum");
 
@@ -195,7 +193,7 @@ async fn share_group_is_configured_described_reset_and_deleted() {
     cluster.assert_fails("straum group alter g --config x=1", 1, "unknown group config");
     cluster.assert_fails("straum group describe g", 5, "configs are stored");
     let client = &mut cluster.client().await;
-    assert_eq!(heartbeat(client, "m", 0).await.error_code, 0);
+    assert_eq!(client.share_heartbeat("g", "m", 0).await.error_code, 0);
 
     let listed = &cluster.json("group list")[0];
     assert_eq!((&listed["type"], &listed["members"]), (&json!("share"), &json!(1)));
@@ -206,7 +204,7 @@ async fn share_group_is_configured_described_reset_and_deleted() {
     assert_eq!(cluster.json("group describe g")["configs"], json!([]));
 
     cluster.assert_fails("straum group delete g --yes", 1, "1 active member");
-    heartbeat(client, "m", -1).await;
+    client.share_heartbeat("g", "m", -1).await;
     cluster.run("seq 5 | straum topic produce t --partition 1");
     for (reset, lag) in [
         ("g --topic t --to earliest", 5),

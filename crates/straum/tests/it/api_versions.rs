@@ -71,10 +71,12 @@ use straum_broker::api::{APIS, ApiSpec};
 use straum_protocol::{schema, schemas};
 
 use crate::common::{
-    Client, NON_IDEMPOTENT, api_versions_request, batch, group_id, in_memory_server,
-    produce_request, str_bytes, topic_name,
+    Client, NON_IDEMPOTENT, alter_quotas_request, alter_share_offsets_request,
+    api_versions_request, batch, delete_share_offsets_request, describe_quorum_request,
+    describe_share_offsets_request, elect_leaders_request, group_id, in_memory_server,
+    produce_request, reassign_request, share_heartbeat_request, str_bytes, topic_name,
+    update_feature_request, write_marker_request,
 };
-use crate::share_groups::{membership, offsets};
 
 /// An API key and the debug-formatted response for each of its versions.
 pub(crate) type ApiResponses = (i16, Vec<String>);
@@ -317,7 +319,7 @@ pub(crate) async fn send_group_apis(client: &mut Client, results: &mut Vec<ApiRe
 }
 
 async fn send_share_group_apis(client: &mut Client, results: &mut Vec<ApiResponses>) {
-    send_all_versions(client, results, |_| membership::heartbeat_request("queue", "m", 0)).await;
+    send_all_versions(client, results, |_| share_heartbeat_request("queue", "m", 0)).await;
     send_all_versions(client, results, |_| {
         ShareGroupDescribeRequest::default().with_group_ids(["queue", "none"].map(group_id).into())
     })
@@ -349,9 +351,11 @@ async fn send_share_group_apis(client: &mut Client, results: &mut Vec<ApiRespons
             .with_topics(vec![AcknowledgeTopic::default().with_partitions(vec![partition])])
     })
     .await;
-    send_all_versions(client, results, |_| offsets::alter_request("idle", &[(0, 0), (7, 0)])).await;
-    send_all_versions(client, results, |_| offsets::describe_request("idle", Some(&[0, 7]))).await;
-    send_all_versions(client, results, |_| offsets::delete_request("idle")).await;
+    send_all_versions(client, results, |_| alter_share_offsets_request("idle", &[(0, 0), (7, 0)]))
+        .await;
+    send_all_versions(client, results, |_| describe_share_offsets_request("idle", Some(&[0, 7])))
+        .await;
+    send_all_versions(client, results, |_| delete_share_offsets_request("idle")).await;
 }
 
 async fn send_transaction_apis(client: &mut Client, results: &mut Vec<ApiResponses>) {
@@ -420,7 +424,7 @@ async fn send_security_apis(client: &mut Client, results: &mut Vec<ApiResponses>
     })
     .await;
     send_all_versions(client, results, |_| {
-        crate::quotas::alter_request(&[("user", Some("eve"))], &[("producer_byte_rate", Some(1e9))])
+        alter_quotas_request(&[("user", Some("eve"))], &[("producer_byte_rate", Some(1e9))])
     })
     .await;
 }
@@ -433,9 +437,7 @@ async fn send_cluster_apis(client: &mut Client, results: &mut Vec<ApiResponses>)
         alter_replica_log_dirs_request,
     };
 
-    use crate::admin::{describe_quorum, elect_leaders, reassign, update_feature, write_marker};
-
-    send_all_versions(client, results, |_| write_marker(ProducerId(7), 0, false)).await;
+    send_all_versions(client, results, |_| write_marker_request(ProducerId(7), 0, false)).await;
     send_all_versions(client, results, |_| {
         let topic = alter_replica_log_dirs_request::AlterReplicaLogDirTopic::default();
         let topic = topic.with_name(topic_name("t")).with_partitions(vec![0, 7]);
@@ -447,11 +449,11 @@ async fn send_cluster_apis(client: &mut Client, results: &mut Vec<ApiResponses>)
     send_all_versions(client, results, |_| RenewDelegationTokenRequest::default()).await;
     send_all_versions(client, results, |_| ExpireDelegationTokenRequest::default()).await;
     send_all_versions(client, results, |_| DescribeDelegationTokenRequest::default()).await;
-    send_all_versions(client, results, |_| elect_leaders(&[0, 7])).await;
-    send_all_versions(client, results, |_| reassign(&[(0, Some(&[1])), (7, None)])).await;
+    send_all_versions(client, results, |_| elect_leaders_request(&[0, 7])).await;
+    send_all_versions(client, results, |_| reassign_request(&[(0, Some(&[1])), (7, None)])).await;
     send_all_versions(client, results, |_| ListPartitionReassignmentsRequest::default()).await;
-    send_all_versions(client, results, |_| describe_quorum("__cluster_metadata")).await;
-    send_all_versions(client, results, |_| update_feature("transaction.version", 2)).await;
+    send_all_versions(client, results, |_| describe_quorum_request("__cluster_metadata")).await;
+    send_all_versions(client, results, |_| update_feature_request("transaction.version", 2)).await;
     send_all_versions(client, results, |_| ListConfigResourcesRequest::default()).await;
     send_all_versions(client, results, |_| UnregisterBrokerRequest::default()).await;
 }

@@ -9,25 +9,19 @@ use kafka_protocol::messages::delete_records_request::{
 };
 use kafka_protocol::messages::leave_group_request::MemberIdentity;
 use kafka_protocol::messages::{
-    AlterConfigsRequest, DeleteAclsRequest, DeleteGroupsRequest, DeleteRecordsRequest,
-    LeaveGroupRequest, MetadataRequest,
+    AlterConfigsRequest, DeleteAclsRequest, DeleteRecordsRequest, LeaveGroupRequest,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use straum_protocol::acl::Operation;
 use tempfile::TempDir;
 
-use crate::authentication::alter_credentials_request;
-use crate::authorization::{allow, topic_resource};
 use crate::cli::serve_in;
 use crate::common::{
-    NON_IDEMPOTENT, batch, group_id, offset_commit_request, produce_request, str_bytes, topic_name,
+    ConfigResource, NON_IDEMPOTENT, alter_credentials_request, batch, create_topic_request,
+    group_id, join_group_request, produce_request, str_bytes, topic_name, topic_resource,
 };
 use crate::process::BrokerProcess;
-use crate::quotas::alter_request;
-use crate::simulated::requests::{
-    BROKER, TOPIC, create_partitions, create_topic, delete_topic, join_group, metadata, set_config,
-};
 
 /// Stops a broker, and returns its audit events as lines.
 fn stop_and_read_events(mut broker: BrokerProcess) -> Vec<String> {
@@ -55,29 +49,29 @@ async fn admin_changes_are_logged_without_secrets() {
     let dir = TempDir::new().unwrap();
     let (mut broker, _) = serve_in(dir.path(), &["--acls", "--super-user=ANONYMOUS"]);
     let mut client = broker.client().await;
-    client.call(&create_topic("dry-run", 1).with_validate_only(true), 7).await;
+    client.call(&create_topic_request("dry-run", 1).with_validate_only(true), 7).await;
     for _ in 0..2 {
-        client.call(&create_topic("t", 1), 7).await;
-        client.call(&metadata("auto", true), 9).await;
+        client.call(&create_topic_request("t", 1), 7).await;
+        client.at_version(9).metadata("auto", true).await;
     }
-    client.call(&metadata("unknown", false), 9).await;
-    client.call(&create_partitions("t", 2), 3).await;
-    client.call(&set_config((TOPIC, "t"), "retention.ms", "5000"), 1).await;
-    client.call(&set_config((BROKER, ""), "ssl.keystore.password", "secret"), 1).await;
-    allow(&mut client, "User:bob", Operation::Read, topic_resource("t")).await;
+    client.at_version(9).metadata("unknown", false).await;
+    client.create_partitions("t", 2).await;
+    client.set_config(ConfigResource::Topic("t"), "retention.ms", "5000").await;
+    client.set_config(ConfigResource::Cluster, "ssl.keystore.password", "secret").await;
+    client.allow("User:bob", Operation::Read, topic_resource("t")).await;
     let any = DeleteAclsFilter::default().with_resource_type_filter(1).with_pattern_type_filter(1);
     let any =
         any.with_resource_name_filter(None).with_principal_filter(None).with_host_filter(None);
     let any = any.with_operation(1).with_permission_type(1);
     client.call(&DeleteAclsRequest::default().with_filters(vec![any]), 3).await;
     let rates = [("producer_byte_rate", Some(1024.0))];
-    client.call(&alter_request(&[("user", Some("bob"))], &rates), 1).await;
+    client.alter_quotas(&[("user", Some("bob"))], &rates).await;
     client.call(&alter_credentials_request(&[], &[("alice", 1, 4_096)]), 0).await;
     for offset in [5, 6, 7, 1] {
-        client.call(&offset_commit_request("g", offset), 8).await;
+        client.commit_offset("g", offset).await;
     }
-    client.call(&DeleteGroupsRequest::default().with_groups_names(vec![group_id("g")]), 2).await;
-    client.call(&delete_topic("t"), 5).await;
+    client.delete_group("g").await;
+    client.delete_topic("t").await;
     drop(client);
     let expected = [
         "CreateTopics Topic:t SUCCESS partitions=1",
@@ -106,12 +100,12 @@ async fn denials_are_rate_limited_and_listings_are_not_denials() {
     drop(broker);
     let (mut broker, _) = serve_in(dir.path(), &["--acls", "--super-user=admin"]);
     let mut client = broker.client().await;
-    assert!(client.call(&MetadataRequest::default().with_topics(None), 9).await.topics.is_empty());
+    assert!(client.list_topics().await.is_empty());
     for _ in 0..20 {
         client.fetch("t", 0).await;
     }
-    client.call(&delete_topic("t"), 5).await;
-    client.call(&offset_commit_request("g", 0), 8).await;
+    client.delete_topic("t").await;
+    client.commit_offset("g", 0).await;
     let records = batch(NON_IDEMPOTENT, &[(1, None, "x")]);
     let unacknowledged = produce_request("t", vec![(0, records)]).with_acks(0);
     assert!(client.try_call(&unacknowledged, 9).await.is_none());
@@ -131,24 +125,25 @@ async fn padding_and_floods_hide_no_change() {
     let dir = TempDir::new().unwrap();
     let (mut broker, _) = serve_in(dir.path(), &[]);
     let mut client = broker.client().await;
-    client.call(&create_topic("t", 1), 7).await;
+    client.call(&create_topic_request("t", 1), 7).await;
     let padded = format!("{}1{}", "0".repeat(40), " ".repeat(20));
-    client.call(&set_config((TOPIC, "t"), "retention.ms", &padded), 1).await;
-    let topic = AlterConfigsResource::default().with_resource_type(TOPIC);
-    let topic = topic.with_resource_name(str_bytes("t"));
+    client.set_config(ConfigResource::Topic("t"), "retention.ms", &padded).await;
+    let resource = ConfigResource::Topic("t");
+    let topic = AlterConfigsResource::default().with_resource_type(resource.type_code());
+    let topic = topic.with_resource_name(resource.name());
     client.call(&AlterConfigsRequest::default().with_resources(vec![topic]), 1).await;
     let no_ops = DeleteRecordsTopic::default().with_name(topic_name("t"));
     let no_ops = no_ops.with_partitions(vec![DeleteRecordsPartition::default(); 20]);
     client.call(&DeleteRecordsRequest::default().with_topics(vec![no_ops]), 1).await;
     for number in 0..50 {
-        client.call(&delete_topic(&format!("unknown-{number}")), 5).await;
+        client.delete_topic(&format!("unknown-{number}")).await;
     }
     let instance = Some(str_bytes("i"));
-    client.call(&join_group("g").with_group_instance_id(instance.clone()), 5).await;
+    client.call(&join_group_request("g").with_group_instance_id(instance.clone()), 5).await;
     let member = MemberIdentity::default().with_group_instance_id(instance);
     let removal = LeaveGroupRequest::default().with_group_id(group_id("g"));
     client.call(&removal.with_members(vec![member]), 3).await;
-    client.call(&offset_commit_request("g", 1_000), 8).await;
+    client.commit_offset("g", 1_000).await;
     drop(client);
     let mut expected = vec![
         "CreateTopics Topic:t SUCCESS partitions=1",

@@ -5,26 +5,20 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
 use kafka_protocol::error::ResponseError::{
     ClusterAuthorizationFailed, IllegalSaslState, SaslAuthenticationFailed,
     UnsupportedSaslMechanism,
-};
-use kafka_protocol::messages::alter_user_scram_credentials_request::{
-    ScramCredentialDeletion, ScramCredentialUpsertion,
 };
 use kafka_protocol::messages::create_topics_request::CreatableTopic;
 use kafka_protocol::messages::describe_user_scram_credentials_request::UserName;
 use kafka_protocol::messages::describe_user_scram_credentials_response::DescribeUserScramCredentialsResult;
 use kafka_protocol::messages::{
-    AlterUserScramCredentialsRequest, ApiVersionsRequest, CreateTopicsRequest,
-    DescribeUserScramCredentialsRequest, FetchRequest, MetadataRequest, SaslAuthenticateRequest,
-    SaslAuthenticateResponse, SaslHandshakeRequest,
+    ApiVersionsRequest, CreateTopicsRequest, DescribeUserScramCredentialsRequest, FetchRequest,
+    MetadataRequest, SaslAuthenticateResponse,
 };
 use straum_broker::api::server::ServerState;
 use straum_broker::broker::WriteError;
-use straum_broker::metadata::credentials;
-use straum_broker::metadata::credentials::encode_credential;
+use straum_broker::metadata::credentials::{self, encode_credential};
 use straum_broker::metadata::registers::{USERS_IMPORTED, delete_register, set_register};
 use straum_engine::WriteBatch;
 use straum_protocol::scram::{ScramCredential, ScramMechanism};
@@ -33,8 +27,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::clustered::{ClusteredBroker, run_scenario};
 use crate::common::{
-    Client, NON_IDEMPOTENT, batch, encode_frame, in_memory_server, produce_request,
-    server_with_super_user, str_bytes, topic_name,
+    Client, NON_IDEMPOTENT, alter_credentials_request, batch, encode_frame, in_memory_server,
+    produce_request, sasl_authenticate_request, sasl_handshake_request, server_with_super_user,
+    str_bytes, topic_name,
 };
 
 /// Starts a broker with the user `alice`, whose password is `secret ` (with a trailing space).
@@ -59,14 +54,6 @@ pub(crate) async fn create_alice(server: &ServerState) -> bool {
         Err(WriteError::Conflict) => false,
         result => !result.unwrap().is_empty(),
     }
-}
-
-pub(crate) fn handshake_request(mechanism: &str) -> SaslHandshakeRequest {
-    SaslHandshakeRequest::default().with_mechanism(str_bytes(mechanism))
-}
-
-pub(crate) fn sasl_authenticate_request(auth_bytes: impl Into<Bytes>) -> SaslAuthenticateRequest {
-    SaslAuthenticateRequest::default().with_auth_bytes(auth_bytes.into())
 }
 
 /// The client side of SCRAM. `nonce_prefix` is prepended to the nonce in the final message.
@@ -110,29 +97,22 @@ impl ScramClient<'_> {
 
     /// Runs the SCRAM exchange and returns the final response.
     pub(crate) async fn authenticate(&self, client: &mut Client) -> SaslAuthenticateResponse {
-        let negotiated = client.call(&handshake_request(self.mechanism.name()), 1).await;
+        let negotiated = client.sasl_handshake(self.mechanism.name()).await;
         assert_eq!(negotiated.error_code, 0, "{negotiated:?}");
-        let response =
-            client.call(&sasl_authenticate_request(self.client_first_message()), 1).await;
+        let response = client.sasl_authenticate(self.client_first_message()).await;
         assert_eq!(response.error_code, 0, "{response:?}");
-        client
-            .call(&sasl_authenticate_request(self.client_final_message(&response.auth_bytes)), 1)
-            .await
+        client.sasl_authenticate(self.client_final_message(&response.auth_bytes)).await
     }
 }
 
 /// Returns the salt and iteration count that the broker reports for a user.
 async fn reported_salt(server: &Arc<ServerState>, user: &str) -> String {
     let mut client = Client::unauthenticated(server);
-    client.call(&handshake_request("SCRAM-SHA-256"), 1).await;
+    client.sasl_handshake("SCRAM-SHA-256").await;
     let first = ScramClient { user, ..ALICE }.client_first_message();
-    let response = client.call(&sasl_authenticate_request(first), 1).await.auth_bytes;
+    let response = client.sasl_authenticate(first).await.auth_bytes;
     let response = String::from_utf8(response.to_vec()).unwrap();
     response.split_once(",s=").unwrap().1.to_owned()
-}
-
-pub(crate) async fn can_send_requests(client: &mut Client) -> bool {
-    client.try_call(&MetadataRequest::default(), 9).await.is_some()
 }
 
 #[tokio::test]
@@ -144,10 +124,10 @@ async fn each_scram_mechanism_authenticates() {
         let response = ScramClient { mechanism, ..ALICE }.authenticate(&mut client).await;
         assert_eq!((response.error_code, response.session_lifetime_ms), (0, 0));
         assert!(response.auth_bytes.starts_with(b"v="));
-        assert!(can_send_requests(&mut client).await);
-        let second_handshake = client.call(&handshake_request(mechanism.name()), 1).await;
+        assert!(client.can_send_requests().await);
+        let second_handshake = client.sasl_handshake(mechanism.name()).await;
         assert_eq!(second_handshake.error_code, IllegalSaslState.code());
-        assert!(can_send_requests(&mut client).await);
+        assert!(client.can_send_requests().await);
     }
 }
 
@@ -186,7 +166,7 @@ async fn unknown_user_is_indistinguishable_from_wrong_password() {
 #[tokio::test]
 async fn unsupported_mechanism_returns_supported_mechanisms() {
     let mut client = Client::unauthenticated(&in_memory_server());
-    let response = client.call(&handshake_request("GSSAPI"), 1).await;
+    let response = client.sasl_handshake("GSSAPI").await;
     assert_eq!(response.error_code, UnsupportedSaslMechanism.code());
     assert_eq!(response.mechanisms[..2], ["SCRAM-SHA-256", "SCRAM-SHA-512"].map(str_bytes));
     assert!(client.receive().await.is_none());
@@ -202,13 +182,13 @@ async fn handshake_v0_is_followed_by_raw_sasl_tokens() {
     for (password, is_correct) in [("secret ", true), ("secret", false)] {
         let alice = ScramClient { password, ..ALICE };
         let mut client = Client::unauthenticated(&server);
-        client.call(&handshake_request("SCRAM-SHA-256"), 0).await;
+        client.at_version(0).sasl_handshake("SCRAM-SHA-256").await;
         client.send(&framed(&alice.client_first_message())).await;
         let response = client.receive().await.unwrap();
         client.send(&framed(&alice.client_final_message(&response))).await;
         let response = client.receive().await;
         assert_eq!(response.is_some_and(|response| response.starts_with(b"v=")), is_correct);
-        assert_eq!(can_send_requests(&mut client).await, is_correct);
+        assert_eq!(client.can_send_requests().await, is_correct);
     }
 }
 
@@ -216,7 +196,7 @@ async fn handshake_v0_is_followed_by_raw_sasl_tokens() {
 async fn unauthenticated_connection_is_closed_on_any_other_request() {
     let server = server_with_alice().await;
     let request = produce_request("t", vec![(0, batch(NON_IDEMPOTENT, &[(1, None, "v")]))]);
-    let after_handshake = encode_frame(&handshake_request("SCRAM-SHA-256"), 1, 1);
+    let after_handshake = encode_frame(&sasl_handshake_request("SCRAM-SHA-256"), 1, 1);
     let after_client_first = [
         &after_handshake[..],
         &encode_frame(&sasl_authenticate_request(ALICE.client_first_message()), 1, 2),
@@ -232,7 +212,7 @@ async fn unauthenticated_connection_is_closed_on_any_other_request() {
         }
         assert!(client.receive().await.is_none());
     }
-    let long = encode_frame(&handshake_request(&"x".repeat(32_000)), 1, 1);
+    let long = encode_frame(&sasl_handshake_request(&"x".repeat(32_000)), 1, 1);
     let huge = i32::MAX.to_be_bytes();
     for sent in [
         &long.repeat(3)[..],
@@ -273,56 +253,30 @@ async fn unread_responses_do_not_extend_authentication_timeout() {
     timeout(Duration::from_secs(30), client.flood(&requests)).await.unwrap();
 }
 
-pub(crate) fn alter_credentials_request(
-    deletions: &[(&str, i8)],
-    upsertions: &[(&str, i8, i32)],
-) -> AlterUserScramCredentialsRequest {
-    let deletion = |(name, mechanism): &(&str, i8)| {
-        ScramCredentialDeletion::default().with_name(str_bytes(name)).with_mechanism(*mechanism)
-    };
-    let upsertion = |(name, mechanism, iterations): &(&str, i8, i32)| {
-        let upsertion = ScramCredentialUpsertion::default().with_name(str_bytes(name));
-        let upsertion = upsertion.with_mechanism(*mechanism).with_iterations(*iterations);
-        let salted = vec![7; if *mechanism == 2 { 64 } else { 32 }];
-        upsertion.with_salt(b"salt".as_slice().into()).with_salted_password(salted.into())
-    };
-    AlterUserScramCredentialsRequest::default()
-        .with_deletions(deletions.iter().map(deletion).collect())
-        .with_upsertions(upsertions.iter().map(upsertion).collect())
-}
-
-async fn alter_error_codes(
-    client: &mut Client,
-    request: &AlterUserScramCredentialsRequest,
-) -> Vec<i16> {
-    let response = client.call(request, 0).await;
-    response.results.iter().map(|result| result.error_code).collect()
-}
-
 #[tokio::test]
 async fn scram_credential_apis_match_kafka_error_codes() {
     let server = server_with_alice().await;
     let mut admin = Client::new(&server);
     let valid =
         alter_credentials_request(&[("alice", 2)], &[("bob", 1, 4_096), ("eve", 2, 16_384)]);
-    assert_eq!(alter_error_codes(&mut admin, &valid).await, [0, 0, 0]);
+    assert_eq!(admin.alter_credentials(&valid).await, [0, 0, 0]);
     let invalid = alter_credentials_request(
         &[("alice", 2), ("bob", 1), ("", 1)],
         &[("bob", 2, 4_096), ("x", 1, 4_095), ("y", 1, 16_385), ("z", 3, 4_096)],
     );
-    assert_eq!(alter_error_codes(&mut admin, &invalid).await, [91, 92, 93, 93, 93, 33]);
+    assert_eq!(admin.alter_credentials(&invalid).await, [91, 92, 93, 93, 93, 33]);
     let invalid_first =
         alter_credentials_request(&[("", 1), ("z", 3)], &[("", 1, 4_096), ("z", 1, 4_096)]);
-    assert_eq!(alter_error_codes(&mut admin, &invalid_first).await, [93, 33]);
+    assert_eq!(admin.alter_credentials(&invalid_first).await, [93, 33]);
     for (salted_password, expected) in [("", 93), ("any length", 0)] {
         let mut request = alter_credentials_request(&[], &[("bob", 1, 4_096)]);
         request.upsertions[0].salted_password = salted_password.into();
-        assert_eq!(alter_error_codes(&mut admin, &request).await, [expected]);
+        assert_eq!(admin.alter_credentials(&request).await, [expected]);
     }
     let mut large =
         alter_credentials_request(&[], &["1", "2", "3", "4", "5"].map(|it| (it, 1, 4_096)));
     large.upsertions.iter_mut().for_each(|user| user.salt = vec![0; 900_000].into());
-    assert_eq!(alter_error_codes(&mut admin, &large).await, [10; 5]);
+    assert_eq!(admin.alter_credentials(&large).await, [10; 5]);
 
     let request = DescribeUserScramCredentialsRequest::default();
     let all = admin.call(&request.clone().with_users(None), 0).await;
@@ -345,14 +299,14 @@ async fn altering_users_requires_super_user_or_anonymous_if_none_is_configured()
     let server = in_memory_server();
     let alice = alter_credentials_request(&[], &[("alice", 1, 4_096)]);
     let mut bob = Client::authenticated_as(&server, "User:bob");
-    assert_eq!(alter_error_codes(&mut bob, &alice).await, [ClusterAuthorizationFailed.code()]);
-    assert_eq!(alter_error_codes(&mut Client::new(&server), &alice).await, [0]);
+    assert_eq!(bob.alter_credentials(&alice).await, [ClusterAuthorizationFailed.code()]);
+    assert_eq!(Client::new(&server).alter_credentials(&alice).await, [0]);
     let server = server_with_super_user("User:admin", false);
     let change = alter_credentials_request(&[], &[("admin", 1, 4_096)]);
     let denied = ClusterAuthorizationFailed.code();
-    assert_eq!(alter_error_codes(&mut Client::new(&server), &change).await, [denied]);
+    assert_eq!(Client::new(&server).alter_credentials(&change).await, [denied]);
     assert_eq!(
-        alter_error_codes(&mut Client::authenticated_as(&server, "User:admin"), &change).await,
+        Client::authenticated_as(&server, "User:admin").alter_credentials(&change).await,
         [0]
     );
 }
@@ -362,10 +316,10 @@ async fn replaced_password_does_not_complete_an_earlier_exchange() {
     let server = server_with_alice().await;
     let mut admin = Client::new(&server);
     let mut client = Client::unauthenticated(&server);
-    client.call(&handshake_request(ALICE.mechanism.name()), 1).await;
-    let first = client.call(&sasl_authenticate_request(ALICE.client_first_message()), 1).await;
+    client.sasl_handshake(ALICE.mechanism.name()).await;
+    let first = client.sasl_authenticate(ALICE.client_first_message()).await;
     let change = alter_credentials_request(&[], &[("alice", 1, 4_096)]);
-    assert_eq!(alter_error_codes(&mut admin, &change).await, [0]);
+    assert_eq!(admin.alter_credentials(&change).await, [0]);
     let proof = sasl_authenticate_request(ALICE.client_final_message(&first.auth_bytes));
     assert_eq!(client.call(&proof, 1).await.error_code, SaslAuthenticationFailed.code());
 }
@@ -381,13 +335,13 @@ async fn deleting_user_disconnects_but_changing_password_does_not() {
         alter_credentials_request(&[("alice", 1)], &[]),
     ];
     for change in changes {
-        assert_eq!(alter_error_codes(&mut admin, &change).await, [0]);
-        assert!(can_send_requests(&mut client).await);
+        assert_eq!(admin.alter_credentials(&change).await, [0]);
+        assert!(client.can_send_requests().await);
     }
     let mut late = Client::unauthenticated(&server);
     assert_eq!(ALICE.authenticate(&mut late).await.error_code, SaslAuthenticationFailed.code());
     assert_eq!(
-        alter_error_codes(&mut admin, &alter_credentials_request(&[("alice", 2)], &[])).await,
+        admin.alter_credentials(&alter_credentials_request(&[("alice", 2)], &[])).await,
         [0]
     );
     assert!(client.receive().await.is_none());
@@ -399,9 +353,9 @@ async fn sasl_plain_is_verified_against_scram_credential() {
     let mut admin = Client::new(&server);
     let authenticate = async |message: &'static str| {
         let mut client = Client::unauthenticated(&server);
-        assert_eq!(client.call(&handshake_request("PLAIN"), 1).await.error_code, 0);
-        let response = client.call(&sasl_authenticate_request(message), 1).await;
-        assert_eq!(can_send_requests(&mut client).await, response.error_code == 0);
+        assert_eq!(client.sasl_handshake("PLAIN").await.error_code, 0);
+        let response = client.sasl_authenticate(message).await;
+        assert_eq!(client.can_send_requests().await, response.error_code == 0);
         response.error_code
     };
     let failed = SaslAuthenticationFailed.code();
@@ -413,7 +367,7 @@ async fn sasl_plain_is_verified_against_scram_credential() {
     }
     for mechanism in [1, 2] {
         let change = alter_credentials_request(&[], &[("alice", mechanism, 4_096)]);
-        assert_eq!(alter_error_codes(&mut admin, &change).await, [0]);
+        assert_eq!(admin.alter_credentials(&change).await, [0]);
     }
     assert_eq!(
         authenticate("\0alice\0secret ").await,
@@ -468,9 +422,9 @@ async fn queued_requests_of_deleted_user_are_dropped() {
         client.send(&encode_frame(&create, 7, 2)).await;
     }
     let deletion = alter_credentials_request(&[("alice", 1)], &[]);
-    assert_eq!(alter_error_codes(&mut admin, &deletion).await, [0]);
+    assert_eq!(admin.alter_credentials(&deletion).await, [0]);
     assert_eq!(
-        alter_error_codes(&mut admin, &alter_credentials_request(&[("alice", 2)], &[])).await,
+        admin.alter_credentials(&alter_credentials_request(&[("alice", 2)], &[])).await,
         [0]
     );
     assert!(client.receive().await.is_none());
@@ -512,7 +466,7 @@ async fn recreating_a_user_closes_its_connections_but_changing_its_password_does
     let mut client = Client::unauthenticated(&server);
     ALICE.authenticate(&mut client).await;
     let change = alter_credentials_request(&[], &[("alice", 1, 4_096), ("bob", 1, 4_096)]);
-    assert_eq!(alter_error_codes(&mut admin, &change).await, [0, 0]);
+    assert_eq!(admin.alter_credentials(&change).await, [0, 0]);
     client.call(&ApiVersionsRequest::default(), 0).await;
 
     let mut batch = WriteBatch::default();
@@ -537,7 +491,7 @@ async fn deleted_user_is_disconnected_despite_continuous_pipelining() {
     for mechanism in [1, 2] {
         assert!(client.receive().await.is_some());
         let deletion = alter_credentials_request(&[("alice", mechanism)], &[]);
-        assert_eq!(alter_error_codes(&mut admin, &deletion).await, [0]);
+        assert_eq!(admin.alter_credentials(&deletion).await, [0]);
     }
     let mut response_count = 0;
     while client.receive().await.is_some() {
@@ -569,9 +523,9 @@ async fn users_and_fake_salts_are_consistent_across_cluster() {
         a.set_store_unreachable(false);
         assert_eq!(response.error_code, 0, "authentication should not need object storage");
         let deletion = alter_credentials_request(&[("alice", 1)], &[]);
-        assert_eq!(alter_error_codes(&mut Client::new(&a.server), &deletion).await, [0]);
+        assert_eq!(Client::new(&a.server).alter_credentials(&deletion).await, [0]);
         let deletion = alter_credentials_request(&[("alice", 2)], &[]);
-        assert_eq!(alter_error_codes(&mut Client::new(&b.server), &deletion).await, [0]);
+        assert_eq!(Client::new(&b.server).alter_credentials(&deletion).await, [0]);
         assert!(client_a.receive().await.is_none() && client_b.receive().await.is_none());
     })
     .await;
@@ -580,13 +534,10 @@ async fn users_and_fake_salts_are_consistent_across_cluster() {
 #[tokio::test]
 async fn sasl_on_plaintext_listener_returns_illegal_sasl_state() {
     let mut client = Client::new(&in_memory_server());
+    assert_eq!(client.sasl_handshake("PLAIN").await.error_code, IllegalSaslState.code());
     assert_eq!(
-        client.call(&handshake_request("PLAIN"), 1).await.error_code,
+        client.at_version(2).sasl_authenticate("").await.error_code,
         IllegalSaslState.code()
     );
-    assert_eq!(
-        client.call(&sasl_authenticate_request(""), 2).await.error_code,
-        IllegalSaslState.code()
-    );
-    assert!(can_send_requests(&mut client).await);
+    assert!(client.can_send_requests().await);
 }

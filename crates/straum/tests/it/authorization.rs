@@ -6,8 +6,6 @@ use std::time::Duration;
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::consumer_group_heartbeat_response::Assignment;
-use kafka_protocol::messages::create_acls_request::AclCreation;
-use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
 use kafka_protocol::messages::delete_records_request::{
     DeleteRecordsPartition, DeleteRecordsTopic,
 };
@@ -16,99 +14,30 @@ use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::{
     AddOffsetsToTxnRequest, ConsumerGroupHeartbeatRequest, CreateAclsRequest, DeleteAclsRequest,
     DeleteRecordsRequest, DeleteTopicsRequest, DescribeAclsRequest, DescribeLogDirsRequest,
-    EndTxnRequest, HeartbeatRequest, InitProducerIdRequest, ListGroupsRequest, MetadataRequest,
-    TransactionalId,
+    EndTxnRequest, HeartbeatRequest, InitProducerIdRequest, MetadataRequest, TransactionalId,
 };
 use straum_broker::api::APIS;
 use straum_broker::api::server::ServerState;
 use straum_broker::metadata::registers::{ACL_PREFIX, delete_register};
 use straum_engine::WriteBatch;
-use straum_protocol::acl::{Operation, PatternType, Permission, ResourceType};
+use straum_protocol::acl::{Operation, Permission, ResourceType};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use crate::api_versions::send_all_apis;
-use crate::client_scenarios::lookup_offset;
 use crate::common::{
-    Client, NON_IDEMPOTENT, batch, encode_frame, enforce_acls, fetch_request, group_id,
-    in_memory_server, list_offsets_request, offset_commit_request, partition_log_name,
-    produce_request, server_with_super_user, str_bytes, topic_name,
+    ADMIN, ALICE, AclResource, Client, EVE, Fetched, NON_IDEMPOTENT, acl, any_acl, batch,
+    encode_frame, enforce_acls, fetch_request, group_id, in_memory_server, list_offsets_request,
+    partition_log_name, server_with_super_user, str_bytes, topic_name, topic_resource,
 };
-
-pub(crate) const ADMIN: &str = "User:admin";
-pub(crate) const ALICE: &str = "User:alice";
-pub(crate) const EVE: &str = "User:eve";
 
 /// Starts a broker that enforces ACLs, with the admin as its super user.
 fn server_with_acls() -> Arc<ServerState> {
     server_with_super_user(ADMIN, true)
 }
 
-/// Builds an ACL binding for all hosts.
-fn acl(
-    permission: Permission,
-    principal: &str,
-    operation: Operation,
-    resource: (ResourceType, PatternType, &str),
-) -> AclCreation {
-    AclCreation::default()
-        .with_resource_type(resource.0 as i8)
-        .with_resource_pattern_type(resource.1 as i8)
-        .with_resource_name(str_bytes(resource.2))
-        .with_principal(str_bytes(principal))
-        .with_host(str_bytes("*"))
-        .with_operation(operation as i8)
-        .with_permission_type(permission as i8)
-}
-
-pub(crate) fn topic_resource(name: &str) -> (ResourceType, PatternType, &str) {
-    (ResourceType::Topic, PatternType::Literal, name)
-}
-
-fn topic_prefix(prefix: &str) -> (ResourceType, PatternType, &str) {
-    (ResourceType::Topic, PatternType::Prefixed, prefix)
-}
-
-async fn create_acls(admin: &mut Client, acls: Vec<AclCreation>) {
-    let created = admin.call(&CreateAclsRequest::default().with_creations(acls), 3).await;
-    assert!(created.results.iter().all(|result| result.error_code == 0), "{created:?}");
-}
-
-pub(crate) fn allow_request(
-    principal: &str,
-    operation: Operation,
-    resource: (ResourceType, PatternType, &str),
-) -> CreateAclsRequest {
-    let binding = acl(Permission::Allow, principal, operation, resource);
-    CreateAclsRequest::default().with_creations(vec![binding])
-}
-
-pub(crate) async fn allow(
-    admin: &mut Client,
-    principal: &str,
-    operation: Operation,
-    resource: (ResourceType, PatternType, &str),
-) {
-    create_acls(admin, vec![acl(Permission::Allow, principal, operation, resource)]).await;
-}
-
-/// Returns a filter that matches every ACL.
-pub(crate) fn any_acl() -> DeleteAclsFilter {
-    DeleteAclsFilter::default()
-        .with_resource_type_filter(1)
-        .with_resource_name_filter(None)
-        .with_pattern_type_filter(1)
-        .with_principal_filter(None)
-        .with_host_filter(None)
-        .with_operation(1)
-        .with_permission_type(1)
-}
-
-/// Deletes all ACLs for an operation and returns their count.
-pub(crate) async fn delete_acls(admin: &mut Client, operation: Operation) -> usize {
-    let filter = any_acl().with_operation(operation as i8);
-    let deleted = admin.call(&DeleteAclsRequest::default().with_filters(vec![filter]), 3).await;
-    deleted.filter_results[0].matching_acls.len()
+fn topic_prefix(prefix: &str) -> AclResource<'_> {
+    AclResource::prefixed(ResourceType::Topic, prefix)
 }
 
 /// Returns the topics visible to a client, each with its authorized operations.
@@ -203,7 +132,7 @@ async fn unauthorized_user_can_neither_modify_nor_discover_resources() {
         admin.produce("t", batch(NON_IDEMPOTENT, &[(5, None, "secret")])).await.error_code,
         0
     );
-    admin.call(&offset_commit_request("g", 1), 8).await;
+    admin.commit_offset("g", 1).await;
     let init_producer_id = InitProducerIdRequest::default().with_transaction_timeout_ms(1_000);
     let init_producer_id =
         init_producer_id.with_transactional_id(Some(TransactionalId(str_bytes("a"))));
@@ -265,10 +194,10 @@ async fn acls_grant_access_and_deny_overrides_allow() {
     let error_code = alice.call(&init_producer_id, 4).await.error_code;
     assert_eq!(error_code, ResponseError::ClusterAuthorizationFailed.code());
 
-    allow(&mut admin, ALICE, Write, topic_resource("orders")).await;
+    admin.allow(ALICE, Write, topic_resource("orders")).await;
     assert_eq!(alice.call(&init_producer_id, 4).await.error_code, 0);
     assert_eq!(alice.produce_to_existing("orders", new_batch()).await.error_code, 0);
-    assert_eq!(alice.fetch("orders", 0).await.0, denied);
+    assert_eq!(alice.fetch("orders", 0).await.error_code, denied);
     assert_eq!(alice.produce_to_existing("orders-secret", new_batch()).await.error_code, denied);
     let bitmask = |operations: &[Operation]| {
         operations.iter().fold(0, |mask, operation| mask | 1 << *operation as i32)
@@ -278,23 +207,23 @@ async fn acls_grant_access_and_deny_overrides_allow() {
         [("orders".to_owned(), bitmask(&[Write, Describe]))]
     );
 
-    allow(&mut admin, "User:*", Read, topic_prefix("orders")).await;
-    assert_eq!(alice.fetch("orders", 0).await.0, 0);
-    assert_eq!(alice.fetch("orders-secret", 0).await.0, 0);
-    assert_eq!(alice.fetch("other", 0).await.0, denied);
+    admin.allow("User:*", Read, topic_prefix("orders")).await;
+    assert_eq!(alice.fetch("orders", 0).await.error_code, 0);
+    assert_eq!(alice.fetch("orders-secret", 0).await.error_code, 0);
+    assert_eq!(alice.fetch("other", 0).await.error_code, denied);
     let deny = acl(Permission::Deny, ALICE, Read, topic_prefix("orders-"));
-    create_acls(&mut admin, vec![deny]).await;
-    allow(&mut admin, ALICE, Read, topic_resource("orders-secret")).await;
-    assert_eq!(alice.fetch("orders-secret", 0).await.0, denied);
+    admin.create_acls(vec![deny]).await;
+    admin.allow(ALICE, Read, topic_resource("orders-secret")).await;
+    assert_eq!(alice.fetch("orders-secret", 0).await.error_code, denied);
     let latest = alice.call(&list_offsets_request("orders-secret", &[0], -1), 5).await;
     assert_eq!(latest.topics[0].partitions[0].error_code, 0, "Describe should still be allowed");
 
     // Deleting some of a topic's ACLs leaves the rest in force. Without any, everything is denied.
-    assert_eq!(delete_acls(&mut admin, Read).await, 3);
+    assert_eq!(admin.delete_acls(Read).await, 3);
     assert_eq!(alice.produce_to_existing("orders", new_batch()).await.error_code, 0);
-    assert_eq!(delete_acls(&mut admin, Write).await, 1);
+    assert_eq!(admin.delete_acls(Write).await, 1);
     assert_eq!(alice.produce_to_existing("orders", new_batch()).await.error_code, denied);
-    assert_eq!(admin.fetch("orders", 0).await.0, 0);
+    assert_eq!(admin.fetch("orders", 0).await.error_code, 0);
 }
 
 #[tokio::test]
@@ -303,11 +232,11 @@ async fn listings_are_filtered_and_topic_ids_do_not_leak_names() {
     let mut admin = Client::authenticated_as(&server, ADMIN);
     let mut alice = Client::authenticated_as(&server, ALICE);
     admin.create_topic("t", 1, &[]).await;
-    admin.call(&offset_commit_request("billing", 1), 8).await;
-    admin.call(&offset_commit_request("hidden", 1), 8).await;
-    let billing = (ResourceType::Group, PatternType::Prefixed, "bill");
-    allow(&mut admin, ALICE, Operation::Read, billing).await;
-    let groups = alice.call(&ListGroupsRequest::default(), 3).await.groups;
+    admin.commit_offset("billing", 1).await;
+    admin.commit_offset("hidden", 1).await;
+    let billing = AclResource::prefixed(ResourceType::Group, "bill");
+    admin.allow(ALICE, Operation::Read, billing).await;
+    let groups = alice.at_version(3).list_groups().await;
     assert_eq!(groups.iter().map(|group| &**group.group_id).collect::<Vec<_>>(), ["billing"]);
 
     let by_name = MetadataRequestTopic::default().with_name(Some(topic_name("t")));
@@ -321,7 +250,7 @@ async fn listings_are_filtered_and_topic_ids_do_not_leak_names() {
     let delete = DeleteTopicsRequest::default().with_topics(vec![state]);
     let result = alice.call(&delete, 6).await.responses.remove(0);
     assert_eq!((result.error_code, result.name), (29, None));
-    allow(&mut admin, ALICE, Operation::Describe, topic_resource("t")).await;
+    admin.allow(ALICE, Operation::Describe, topic_resource("t")).await;
     let result = alice.call(&delete, 6).await.responses.remove(0);
     assert_eq!((result.error_code, result.name), (29, Some(topic_name("t"))));
     let both = DeleteTopicState::default().with_name(Some(topic_name("u"))).with_topic_id(id);
@@ -354,12 +283,12 @@ async fn regex_subscription_matches_only_authorized_topics() {
     for topic in ["a", "b", "c"] {
         admin.create_topic(topic, 1, &[]).await;
     }
-    let groups = (ResourceType::Group, PatternType::Literal, "*");
-    allow(&mut admin, ALICE, Operation::Read, groups).await;
-    allow(&mut admin, ALICE, Operation::Read, topic_resource("a")).await;
+    let groups = AclResource::literal(ResourceType::Group, "*");
+    admin.allow(ALICE, Operation::Read, groups).await;
+    admin.allow(ALICE, Operation::Read, topic_resource("a")).await;
     let (epoch, count) = heartbeat_with_regex(&mut alice, 0).await;
     assert_eq!(count, 1);
-    allow(&mut admin, ALICE, Operation::Read, topic_resource("b")).await;
+    admin.allow(ALICE, Operation::Read, topic_resource("b")).await;
     assert_eq!(heartbeat_with_regex(&mut alice, epoch).await.1, 2);
 }
 
@@ -372,19 +301,18 @@ async fn before_enforcement_only_super_users_manage_acls_and_all_else_is_allowed
     let server = server_with_super_user(ADMIN, false);
     let mut eve = Client::authenticated_as(&server, EVE);
     let mut admin = Client::authenticated_as(&server, ADMIN);
-    allow(&mut admin, ALICE, Operation::Read, topic_resource("t")).await;
+    admin.allow(ALICE, Operation::Read, topic_resource("t")).await;
     let rejected = eve.call(&DescribeAclsRequest::default(), 3).await;
     assert_eq!(rejected.error_code, ResponseError::SecurityDisabled.code());
     eve.create_topic("t", 1, &[]).await;
 
     enforce_acls(&server).await;
-    assert_eq!(eve.fetch("t", 0).await.0, ResponseError::TopicAuthorizationFailed.code());
-    assert_eq!(Client::authenticated_as(&server, ALICE).fetch("t", 0).await.0, 0);
+    assert_eq!(eve.fetch("t", 0).await.error_code, ResponseError::TopicAuthorizationFailed.code());
+    assert_eq!(Client::authenticated_as(&server, ALICE).fetch("t", 0).await.error_code, 0);
     let fetched = eve.call(&fetch_request("t", &[0], 0), 11).await;
     assert!(fetched.responses[0].partitions[0].records.as_ref().is_none_or(bytes::Bytes::is_empty));
-    let rejected = eve
-        .call(&produce_request("t", vec![(0, batch(NON_IDEMPOTENT, &[(5, None, "v")]))]), 9)
-        .await;
+    let rejected =
+        eve.produce_batches("t", vec![(0, batch(NON_IDEMPOTENT, &[(5, None, "v")]))]).await;
     assert_eq!(rejected.responses[0].partition_responses[0].error_code, 29);
 }
 
@@ -395,19 +323,19 @@ async fn long_delete_records_spares_what_is_produced_after_a_revocation() {
     let mut eve = Client::authenticated_as(&server, EVE);
     let record = batch(NON_IDEMPOTENT, &[(1, None, "v")]);
     admin.produce("t", record.clone()).await;
-    allow(&mut admin, EVE, Operation::Delete, topic_resource("t")).await;
+    admin.allow(EVE, Operation::Delete, topic_resource("t")).await;
     let topic = DeleteRecordsTopic::default()
         .with_name(topic_name("t"))
         .with_partitions(vec![DeleteRecordsPartition::default().with_offset(-1); 30_000]);
     let request = DeleteRecordsRequest::default().with_topics(vec![topic]).with_timeout_ms(25_000);
 
     tokio::join!(eve.call(&request, 2), async {
-        while lookup_offset(&mut admin, "t", -2).await.1 == 0 {}
-        assert_eq!(delete_acls(&mut admin, Operation::Delete).await, 1);
+        while admin.earliest_offset("t").await == 0 {}
+        assert_eq!(admin.delete_acls(Operation::Delete).await, 1);
         assert_eq!(admin.produce("t", record).await.base_offset, 1);
     });
 
-    assert_eq!(lookup_offset(&mut admin, "t", -2).await.1, 1);
+    assert_eq!(admin.earliest_offset("t").await, 1);
 }
 
 /// Blocks the broker's thread until the result is dropped, and then proposes `batch`.
@@ -463,10 +391,10 @@ async fn fetch_that_has_waited_for_the_broker_thread_is_authorized_again() {
     let mut admin = Client::authenticated_as(&server, ADMIN);
     let mut eve = Client::authenticated_as(&server, EVE);
     admin.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
-    allow(&mut admin, EVE, Operation::Read, topic_resource("t")).await;
+    admin.allow(EVE, Operation::Read, topic_resource("t")).await;
     let blocker = block_broker_thread(&server, deletion_of_first_acl(&server).await).await;
 
-    let ((error_code, ..), ()) = tokio::join!(eve.fetch("t", 0), async {
+    let (Fetched { error_code, .. }, ()) = tokio::join!(eve.fetch("t", 0), async {
         sleep(Duration::from_millis(50)).await; // A slower request only weakens the test.
         drop(blocker);
     });
@@ -480,8 +408,8 @@ async fn log_dirs_are_not_described_in_part_when_the_permission_ends() {
     let mut admin = Client::authenticated_as(&server, ADMIN);
     let mut eve = Client::authenticated_as(&server, EVE);
     admin.create_topic("t", 1, &[]).await;
-    let cluster = (ResourceType::Cluster, PatternType::Literal, "kafka-cluster");
-    allow(&mut admin, EVE, Operation::Describe, cluster).await;
+    let cluster = AclResource::literal(ResourceType::Cluster, "kafka-cluster");
+    admin.allow(EVE, Operation::Describe, cluster).await;
     let revocation = deletion_of_first_acl(&server).await;
     let request = DescribeLogDirsRequest::default().with_topics(None);
     let pause = Duration::from_millis(50); // A slower request only weakens the test.

@@ -101,7 +101,7 @@ async fn memory_store_on_port_zero_serves_clients_and_writes_no_files() {
     let mut client = Client::from_stream(stream);
     let produced = client.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
     assert_eq!(produced.error_code, 0);
-    assert_eq!(client.fetch("t", 0).await.1, 1);
+    assert_eq!(client.fetch("t", 0).await.high_watermark, 1);
     // `doctor` connects to the advertised address, which must have the assigned port.
     let doctor =
         Command::new(BINARY).args(["doctor", &format!("localhost:{}", broker.port)]).output();

@@ -8,54 +8,35 @@ use bytes::Bytes;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
 use kafka_protocol::messages::create_topics_request::CreatableTopic;
-use kafka_protocol::messages::delete_records_request::{
-    DeleteRecordsPartition, DeleteRecordsTopic,
-};
 use kafka_protocol::messages::incremental_alter_configs_request::AlterConfigsResource;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::{
-    CreatePartitionsRequest, CreateTopicsRequest, DeleteRecordsRequest, DeleteTopicsRequest,
+    CreatePartitionsRequest, CreateTopicsRequest, DeleteTopicsRequest,
     IncrementalAlterConfigsRequest, MetadataRequest,
 };
 use straum_broker::background::cleaner::retention::RetentionEnforcer;
 use straum_protocol::batch::validate;
 
 use crate::common::{
-    Client, NON_IDEMPOTENT, OnDiskBroker, batch, batch_from_body, encode_frame, encode_records,
-    fetch_request, in_memory_server, list_offsets_request, produce_request, str_bytes, topic_name,
+    BatchTimes, Client, ConfigResource, EncodedRecords, Fetched, LATEST_TIMESTAMP, ListedOffset,
+    MAX_TIMESTAMP, NON_IDEMPOTENT, OnDiskBroker, ProducerFields, batch, batch_from_body,
+    encode_frame, encode_records, fetch_request, in_memory_server, iter_batches,
+    list_offsets_request, partition_log_name, produce_request, str_bytes, topic_name,
 };
-use crate::configs::{TOPIC, alter_config};
-
-/// Returns the timestamp and offset that `ListOffsets` finds in partition 0.
-pub(crate) async fn lookup_offset(client: &mut Client, topic: &str, time: i64) -> (i64, i64) {
-    let found = client.call(&list_offsets_request(topic, &[0], time), 7).await.topics[0].partitions
-        [0]
-    .clone();
-    assert_eq!(found.error_code, 0);
-    (found.timestamp, found.offset)
-}
-
-/// Deletes the records of partition 0 before an offset, or all of them for -1. Returns the error
-/// code and the new log start offset.
-pub(crate) async fn delete_records(client: &mut Client, topic: &str, before: i64) -> (i16, i64) {
-    let partition = DeleteRecordsPartition::default().with_offset(before);
-    let topic = DeleteRecordsTopic::default().with_name(topic_name(topic));
-    let topic = topic.with_partitions(vec![partition]);
-    let deleted = client.call(&DeleteRecordsRequest::default().with_topics(vec![topic]), 2).await;
-    let partition = &deleted.topics[0].partitions[0];
-    (partition.error_code, partition.low_watermark)
-}
 
 /// Returns the base offset and record count of each batch in a fetch response.
 fn batch_ranges(records: &[u8]) -> Vec<(i64, i32)> {
     let offset = |batch: &[u8]| i64::from_be_bytes(batch[..8].try_into().unwrap());
     let count = |batch: &[u8]| i32::from_be_bytes(batch[57..61].try_into().unwrap());
-    crate::common::iter_batches(records).map(|batch| (offset(batch), count(batch))).collect()
+    iter_batches(records).map(|batch| (offset(batch), count(batch))).collect()
 }
 
 fn sequenced_batch(id: i64, epoch: i16, first_sequence: i32) -> Bytes {
     let value = format!("{id} {epoch} {first_sequence}");
-    batch((id, epoch, first_sequence), &[(1, None, &value), (2, None, "and one more")])
+    batch(
+        ProducerFields { id, epoch, base_sequence: first_sequence },
+        &[(1, None, &value), (2, None, "and one more")],
+    )
 }
 
 #[tokio::test]
@@ -81,18 +62,24 @@ async fn consumer_resumes_at_same_offset_after_restart() {
         let large_batch = batch(NON_IDEMPOTENT, &[(n, None, &long)]);
         assert_eq!(broker.client.produce("t", large_batch).await.base_offset, n);
     }
-    let (_, before, _) = broker.client.fetch("t", 0).await;
+    let before = broker.client.fetch("t", 0).await.high_watermark;
     broker.restart().await;
-    assert_eq!(broker.client.fetch("t", before).await, (0, 40, Bytes::new()));
-    assert_eq!(lookup_offset(&mut broker.client, "t", -1).await, (-1, 40));
+    assert_eq!(
+        broker.client.fetch("t", before).await,
+        Fetched { error_code: 0, high_watermark: 40, records: Bytes::new() }
+    );
+    assert_eq!(
+        broker.client.list_offset("t", LATEST_TIMESTAMP).await,
+        ListedOffset { timestamp: -1, offset: 40 }
+    );
     let mut offset = 0;
     while offset < 40 {
-        let (error, _, records) = broker.client.fetch("t", offset).await;
+        let Fetched { error_code, records, .. } = broker.client.fetch("t", offset).await;
         let ranges = batch_ranges(&records);
-        assert_eq!((error, ranges[0]), (0, (offset, 1)));
+        assert_eq!((error_code, ranges[0]), (0, (offset, 1)));
         offset += i64::try_from(ranges.len()).unwrap();
     }
-    let topics = broker.client.call(&MetadataRequest::default().with_topics(None), 9).await.topics;
+    let topics = broker.client.list_topics().await;
     assert_eq!(topics.len(), 1);
 }
 
@@ -108,8 +95,8 @@ async fn batches_of_all_sizes_round_trip() {
         let mut fetched = Vec::new();
         while fetched.len() < sent.len() {
             let offset = i64::try_from(fetched.len()).unwrap();
-            let (_, _, records) = broker.client.fetch("t", offset).await;
-            fetched.extend(crate::common::iter_batches(&records).map(<[u8]>::to_vec));
+            let records = broker.client.fetch("t", offset).await.records;
+            fetched.extend(iter_batches(&records).map(<[u8]>::to_vec));
         }
         for ((offset, fetched), sent) in (0_i64..).zip(&fetched).zip(&sent) {
             assert_eq!((&fetched[..8], &fetched[16..]), (&offset.to_be_bytes()[..], &sent[16..]));
@@ -131,7 +118,11 @@ async fn fetch_returns_whole_first_batch_regardless_of_max_bytes() {
     let fetched = client.call(&small, 11).await.responses.remove(0).partitions.remove(0);
     assert_eq!(batch_ranges(&fetched.records.unwrap()), [(0, 3)]);
     for (offset, error) in [(-1, 1), (5, 1), (4, 0)] {
-        assert_eq!(client.fetch("t", offset).await, (error, 4, Bytes::new()), "{offset}");
+        assert_eq!(
+            client.fetch("t", offset).await,
+            Fetched { error_code: error, high_watermark: 4, records: Bytes::new() },
+            "{offset}"
+        );
     }
 }
 
@@ -171,9 +162,7 @@ async fn delayed_fetch_fails_when_topic_is_deleted() {
     let long_poll = fetch_request("t", &[0], 1).with_max_wait_ms(3_600_000).with_min_bytes(1);
     let pending_fetch = tokio::spawn(async move { consumer.call(&long_poll, 11).await });
     while !pending_fetch.is_finished() {
-        admin
-            .call(&DeleteTopicsRequest::default().with_topic_names(vec![topic_name("t")]), 3)
-            .await;
+        admin.at_version(3).delete_topic("t").await;
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     assert_eq!(pending_fetch.await.unwrap().responses[0].partitions[0].error_code, 3);
@@ -216,7 +205,8 @@ fn zstd(body: &[u8]) -> Vec<u8> {
 #[tokio::test]
 async fn concatenated_compression_frames_are_accepted_except_lz4() {
     let mut client = Client::new(&in_memory_server());
-    let (times, body) = encode_records(&[(1, None, "a"), (2, None, "b"), (3, None, "c")]);
+    let EncodedRecords { times, body } =
+        encode_records(&[(1, None, "a"), (2, None, "b"), (3, None, "c")]);
     let (head, tail) = body.split_at(body.len() / 2);
     let skippable = b"\x50\x2a\x4d\x18\x03\0\0\0abc".to_vec(); // A skippable frame.
     let accepted = [
@@ -241,7 +231,7 @@ async fn timestamp_lookup_works_with_every_codec() {
     let values: Vec<_> = (0..100).map(|n| format!("value {n} ").repeat(5)).collect();
     let records: Vec<_> =
         (0..).zip(&values).map(|(n, value)| (1_000 + 10 * n, None, value.as_str())).collect();
-    let (times, body) = encode_records(&records);
+    let EncodedRecords { times, body } = encode_records(&records);
     let payloads = [
         (0, body.clone()),
         (1, gzip(&body)),
@@ -256,11 +246,21 @@ async fn timestamp_lookup_works_with_every_codec() {
         client.produce(&topic, batch(NON_IDEMPOTENT, &[(5, None, "earlier")])).await;
         let compressed = batch_from_body(NON_IDEMPOTENT, 100, times, codec, &payload);
         assert_eq!(client.produce(&topic, compressed).await.base_offset, 1);
-        assert_eq!(lookup_offset(client, &topic, 0).await, (5, 0));
-        assert_eq!(lookup_offset(client, &topic, 6).await, (1_000, 1));
-        assert_eq!(lookup_offset(client, &topic, 1_501).await, (1_510, 52), "codec {codec}");
-        assert_eq!(lookup_offset(client, &topic, -3).await, (1_990, 100));
-        assert_eq!(lookup_offset(client, &topic, 1_991).await, (-1, -1));
+        assert_eq!(client.list_offset(&topic, 0).await, ListedOffset { timestamp: 5, offset: 0 });
+        assert_eq!(
+            client.list_offset(&topic, 6).await,
+            ListedOffset { timestamp: 1_000, offset: 1 }
+        );
+        assert_eq!(
+            client.list_offset(&topic, 1_501).await,
+            ListedOffset { timestamp: 1_510, offset: 52 },
+            "codec {codec}"
+        );
+        assert_eq!(
+            client.list_offset(&topic, MAX_TIMESTAMP).await,
+            ListedOffset { timestamp: 1_990, offset: 100 }
+        );
+        assert_eq!(client.list_offset(&topic, 1_991).await, ListedOffset::NONE);
     }
 }
 
@@ -270,10 +270,17 @@ async fn max_timestamp_lookup_ignores_deleted_records() {
     for time in [9_000, 7, 300, 4_000, 20] {
         client.produce("t", batch(NON_IDEMPOTENT, &[(time, None, "m")])).await;
     }
-    assert_eq!(lookup_offset(&mut client, "t", -3).await, (9_000, 0));
-    for (before, latest) in [(1, (4_000, 3)), (4, (20, 4)), (5, (-1, -1))] {
-        assert_eq!(delete_records(&mut client, "t", before).await, (0, before));
-        assert_eq!(lookup_offset(&mut client, "t", -3).await, latest);
+    assert_eq!(
+        client.list_offset("t", MAX_TIMESTAMP).await,
+        ListedOffset { timestamp: 9_000, offset: 0 }
+    );
+    for (before, latest) in [
+        (1, ListedOffset { timestamp: 4_000, offset: 3 }),
+        (4, ListedOffset { timestamp: 20, offset: 4 }),
+        (5, ListedOffset::NONE),
+    ] {
+        assert_eq!(client.delete_records("t", before).await, Ok(before));
+        assert_eq!(client.list_offset("t", MAX_TIMESTAMP).await, latest);
     }
 }
 
@@ -286,11 +293,11 @@ async fn timestamp_lookup_skips_deleted_part_of_batch() {
         .await;
     client.produce("t", batch(NON_IDEMPOTENT, &[(15, None, "m")])).await;
     client.produce("t", batch(NON_IDEMPOTENT, &[(40, None, "m")])).await;
-    assert_eq!(lookup_offset(&mut client, "t", 5).await, (10, 0));
-    assert_eq!(delete_records(&mut client, "t", 2).await, (0, 2));
-    assert_eq!(lookup_offset(&mut client, "t", 5).await, (20, 2));
-    assert_eq!(lookup_offset(&mut client, "t", 25).await, (40, 4));
-    assert_eq!(lookup_offset(&mut client, "t", 41).await, (-1, -1));
+    assert_eq!(client.list_offset("t", 5).await, ListedOffset { timestamp: 10, offset: 0 });
+    assert_eq!(client.delete_records("t", 2).await, Ok(2));
+    assert_eq!(client.list_offset("t", 5).await, ListedOffset { timestamp: 20, offset: 2 });
+    assert_eq!(client.list_offset("t", 25).await, ListedOffset { timestamp: 40, offset: 4 });
+    assert_eq!(client.list_offset("t", 41).await, ListedOffset::NONE);
 }
 
 #[tokio::test]
@@ -302,15 +309,18 @@ async fn wrong_max_timestamp_in_batch_header_is_corrected() {
     for (offset, (time, claimed_max)) in
         (0..).step_by(3).zip([(1_000, -1), (2_000, 0), (3_000, i64::MAX)])
     {
-        let ((base_time, _), body) = records(time);
-        let sent = batch_from_body(NON_IDEMPOTENT, 3, (base_time, claimed_max), 1, &gzip(&body));
+        let EncodedRecords { times, body } = records(time);
+        let times = BatchTimes { max_ms: claimed_max, ..times };
+        let sent = batch_from_body(NON_IDEMPOTENT, 3, times, 1, &gzip(&body));
         assert_eq!(client.produce("t", sent).await.base_offset, offset);
     }
-    assert_eq!(lookup_offset(&mut client, "t", 2_100).await, (2_500, 4));
-    assert_eq!(lookup_offset(&mut client, "t", -3).await, (3_500, 7));
-    let (_, _, fetched) = client.fetch("t", 0).await;
-    let times =
-        crate::common::iter_batches(&fetched).map(|batch| validate(batch).unwrap().max_time_ms);
+    assert_eq!(client.list_offset("t", 2_100).await, ListedOffset { timestamp: 2_500, offset: 4 });
+    assert_eq!(
+        client.list_offset("t", MAX_TIMESTAMP).await,
+        ListedOffset { timestamp: 3_500, offset: 7 }
+    );
+    let fetched = client.fetch("t", 0).await.records;
+    let times = iter_batches(&fetched).map(|batch| validate(batch).unwrap().max_time_ms);
     assert_eq!(times.collect::<Vec<_>>(), [1_500, 2_500, 3_500]);
 }
 
@@ -322,10 +332,7 @@ async fn corrupt_batch_fails_only_its_own_partition() {
     for n in 0..30 {
         let partition_batch =
             |partition| (partition, batch(NON_IDEMPOTENT, &[(1, None, &long(partition, n))]));
-        broker
-            .client
-            .call(&produce_request("t", vec![partition_batch(0), partition_batch(1)]), 9)
-            .await;
+        broker.client.produce_batches("t", vec![partition_batch(0), partition_batch(1)]).await;
     }
     broker.corrupt_byte_after(b"in partition 1 at 5");
     // The broker finds the corruption after it has sent the response size, so it must disconnect.
@@ -359,7 +366,7 @@ async fn retention_deletes_up_to_corrupt_range_and_then_passes_it() {
             (40..50).for_each(|n| broker.corrupt_byte_after(format!("record {n:03}").as_bytes()));
         }
         let handle = &broker.server().broker;
-        let log = crate::common::partition_log_name(broker.server(), "t");
+        let log = partition_log_name(broker.server(), "t");
         for _ in 0..2 {
             retention.enforce(handle).await.unwrap(); // The first check deletes nothing new.
         }
@@ -382,25 +389,24 @@ async fn retention_bytes_is_enforced_after_many_small_records_were_deleted() {
     for _ in 0..200 {
         broker.client.produce("t", large.clone()).await;
     }
-    assert_eq!(delete_records(&mut broker.client, "t", 1_000).await, (0, 1_000));
+    assert_eq!(broker.client.delete_records("t", 1_000).await, Ok(1_000));
     let mut retention = RetentionEnforcer::default();
     for (batch_count, start_offset) in [(201, 1_000), (190, 1_010), (180, 1_020)] {
         let bytes = (batch_count * large.len()).to_string();
-        assert_eq!(
-            alter_config(&mut broker.client, (TOPIC, "t"), "retention.bytes", Some(&bytes)).await.0,
-            0
-        );
+        let altered =
+            broker.client.set_config(ConfigResource::Topic("t"), "retention.bytes", &bytes).await;
+        assert_eq!(altered.error_code, 0);
         for _ in 0..2 {
             retention.enforce(&broker.server().broker).await.unwrap();
         }
-        assert_eq!(lookup_offset(&mut broker.client, "t", -2).await.1, start_offset);
+        assert_eq!(broker.client.earliest_offset("t").await, start_offset);
     }
     // A partition that was below its limit is checked again as soon as it can have reached it.
-    assert_eq!(delete_records(&mut broker.client, "t", 1_030).await, (0, 1_030));
+    assert_eq!(broker.client.delete_records("t", 1_030).await, Ok(1_030));
     for count in 1..=12 {
         broker.client.produce("t", large.clone()).await;
         retention.enforce(&broker.server().broker).await.unwrap();
-        let start_offset = lookup_offset(&mut broker.client, "t", -2).await.1;
+        let start_offset = broker.client.earliest_offset("t").await;
         assert_eq!(start_offset, (1_020 + count).max(1_030));
     }
 }
@@ -424,8 +430,14 @@ async fn invalid_batches_are_rejected_without_closing_connection() {
         (good.slice(..good.len() - 1), ResponseError::CorruptMessage),
         (twice, ResponseError::InvalidRecord),
         (Bytes::new(), ResponseError::InvalidRecord),
-        (batch_from_body(NON_IDEMPOTENT, 1, (1, 1), 0x10, b""), ResponseError::InvalidRecord),
-        (batch_from_body(NON_IDEMPOTENT, 1, (1, 1), 7, b""), ResponseError::InvalidRecord),
+        (
+            batch_from_body(NON_IDEMPOTENT, 1, BatchTimes::at(1), 0x10, b""),
+            ResponseError::InvalidRecord,
+        ),
+        (
+            batch_from_body(NON_IDEMPOTENT, 1, BatchTimes::at(1), 7, b""),
+            ResponseError::InvalidRecord,
+        ),
     ];
     for (batch, error) in cases {
         assert_eq!(client.produce("t", batch).await.error_code, error.code(), "{error:?}");
@@ -448,20 +460,15 @@ async fn acks_zero_produce_gets_no_response() {
 #[tokio::test]
 async fn metadata_auto_creates_topic_only_if_client_allows() {
     let mut client = Client::new(&in_memory_server());
-    let metadata_request = |topic: &str, may_create| {
-        let topic = MetadataRequestTopic::default().with_name(Some(topic_name(topic)));
-        let request = MetadataRequest::default().with_topics(Some(vec![topic]));
-        request.with_allow_auto_topic_creation(may_create)
-    };
-    assert_eq!(client.call(&metadata_request("t", false), 9).await.topics[0].error_code, 3);
-    let created = client.call(&metadata_request("t", true), 12).await;
+    assert_eq!(client.at_version(9).metadata("t", false).await.topics[0].error_code, 3);
+    let created = client.metadata("t", true).await;
     assert_eq!((created.topics[0].error_code, created.topics[0].partitions.len()), (0, 1));
     assert_eq!((&*created.brokers[0].host, created.brokers[0].port), ("broker.example", 9092));
-    assert_eq!(client.call(&metadata_request("t", false), 9).await.topics[0].error_code, 0);
-    assert_eq!(client.call(&metadata_request("a/b", true), 9).await.topics[0].error_code, 17);
+    assert_eq!(client.at_version(9).metadata("t", false).await.topics[0].error_code, 0);
+    assert_eq!(client.at_version(9).metadata("a/b", true).await.topics[0].error_code, 17);
     // A lag monitor that reads this topic must get an error rather than an empty topic.
     assert_eq!(
-        client.call(&metadata_request("__consumer_offsets", true), 9).await.topics[0].error_code,
+        client.at_version(9).metadata("__consumer_offsets", true).await.topics[0].error_code,
         3
     );
 }
@@ -472,10 +479,10 @@ async fn produce_does_not_recreate_deleted_topic() {
     client.create_topic("t", 3, &[]).await;
     let new_batch = || batch(NON_IDEMPOTENT, &[(1, None, "v")]);
     assert_eq!(client.produce_to_existing("t", new_batch()).await.error_code, 0);
-    client.call(&DeleteTopicsRequest::default().with_topic_names(vec![topic_name("t")]), 3).await;
+    client.at_version(3).delete_topic("t").await;
     let rejected = client.produce_to_existing("t", new_batch()).await;
     assert_eq!(rejected.error_code, ResponseError::UnknownTopicOrPartition.code());
-    let topics = client.call(&MetadataRequest::default().with_topics(None), 9).await.topics;
+    let topics = client.list_topics().await;
     assert_eq!(topics, []);
 }
 
@@ -486,9 +493,12 @@ async fn log_append_time_topic_sets_record_timestamps() {
     let produced =
         client.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "a"), (2, None, "b")])).await;
     assert!(produced.log_append_time_ms > 1_000_000_000_000);
-    let (_, _, records) = client.fetch("t", 0).await;
+    let records = client.fetch("t", 0).await.records;
     assert!(validate(&records).unwrap().has_append_time);
-    assert_eq!(lookup_offset(&mut client, "t", 5).await, (produced.log_append_time_ms, 0));
+    assert_eq!(
+        client.list_offset("t", 5).await,
+        ListedOffset { timestamp: produced.log_append_time_ms, offset: 0 }
+    );
 }
 
 #[tokio::test]
@@ -509,12 +519,12 @@ async fn compacted_topic_rejects_null_keys() {
 #[tokio::test]
 async fn delete_records_is_rejected_on_compact_only_topic() {
     let mut client = Client::new(&in_memory_server());
-    let rejected = (ResponseError::PolicyViolation.code(), -1);
-    let topics = [("registry", "compact", rejected), ("changes", "compact,delete", (0, 1))];
+    let rejected = Err(ResponseError::PolicyViolation.code());
+    let topics = [("registry", "compact", rejected), ("changes", "compact,delete", Ok(1))];
     for (topic, policy, expected) in topics {
         client.create_topic(topic, 1, &[("cleanup.policy", policy)]).await;
         client.produce(topic, batch(NON_IDEMPOTENT, &[(1, Some("k"), "v")])).await;
-        assert_eq!(delete_records(&mut client, topic, -1).await, expected);
+        assert_eq!(client.delete_records(topic, -1).await, expected);
     }
 }
 
@@ -543,14 +553,17 @@ async fn records_are_deleted_by_size_by_age_and_on_request() {
         retention.enforce(&broker.server().broker).await.unwrap(); // The first check deletes nothing.
     }
     let client = &mut broker.client;
-    assert_eq!(lookup_offset(client, "by-size", -2).await.1, 40);
-    assert!((20..=21).contains(&lookup_offset(client, "by-age", -2).await.1));
-    assert_eq!(lookup_offset(client, "unlimited", -2).await.1, 0);
-    assert_eq!(client.fetch("by-size", 39).await.0, ResponseError::OffsetOutOfRange.code());
+    assert_eq!(client.earliest_offset("by-size").await, 40);
+    assert!((20..=21).contains(&client.earliest_offset("by-age").await));
+    assert_eq!(client.earliest_offset("unlimited").await, 0);
+    assert_eq!(
+        client.fetch("by-size", 39).await.error_code,
+        ResponseError::OffsetOutOfRange.code()
+    );
 
-    assert_eq!(delete_records(client, "unlimited", 45).await, (0, 45));
+    assert_eq!(client.delete_records("unlimited", 45).await, Ok(45));
     broker.restart().await;
-    assert_eq!(lookup_offset(&mut broker.client, "unlimited", -2).await.1, 45);
+    assert_eq!(broker.client.earliest_offset("unlimited").await, 45);
 }
 
 /// Retention plans first and truncates later, and logs can grow in between.
@@ -562,20 +575,20 @@ async fn record_appended_during_retention_check_is_retained() {
     client.create_topic("a", 1_000, &[("retention.ms", "60000")]).await;
     client.create_topic("b", 1, &[("retention.ms", "60000")]).await;
     let all_partitions = (0..1_000).map(|partition| (partition, old())).collect();
-    client.call(&produce_request("a", all_partitions), 9).await;
+    client.produce_batches("a", all_partitions).await;
     client.produce("b", old()).await;
     let mut retention = RetentionEnforcer::default();
     retention.enforce(&server.broker).await.unwrap();
     let now_ms = i64::try_from(straum_engine::system::now().time_ms).unwrap();
     let append = async {
-        while lookup_offset(&mut client, "a", -2).await.1 == 0 {} // Topic `a` is truncated first.
+        while client.earliest_offset("a").await == 0 {} // Topic `a` is truncated first.
         client.produce("b", batch(NON_IDEMPOTENT, &[(now_ms, None, "new")])).await.base_offset
     };
     let (enforced, offset) = tokio::join!(retention.enforce(&server.broker), append);
     enforced.unwrap();
     assert_eq!(offset, 1);
     assert_eq!(
-        lookup_offset(&mut client, "b", -2).await.1,
+        client.earliest_offset("b").await,
         1,
         "retention deleted a new, acknowledged record"
     );
@@ -586,7 +599,8 @@ async fn record_appended_during_retention_check_is_retained() {
 #[tokio::test]
 async fn batch_inconsistent_with_header_is_rejected() {
     let mut client = Client::new(&in_memory_server());
-    let (times, two_records) = encode_records(&[(1, None, "a"), (1, None, "b")]);
+    let EncodedRecords { times, body: two_records } =
+        encode_records(&[(1, None, "a"), (1, None, "b")]);
     let cases = [
         ("fewer records than declared", batch_from_body(NON_IDEMPOTENT, 3, times, 0, &two_records)),
         ("more records than declared", batch_from_body(NON_IDEMPOTENT, 1, times, 0, &two_records)),

@@ -8,10 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kafka_protocol::error::ResponseError;
-use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::{
-    ConsumerGroupHeartbeatRequest, DeleteTopicsRequest, DescribeLogDirsRequest,
-    FindCoordinatorRequest, ListGroupsRequest, MetadataRequest, TopicName,
+    ConsumerGroupHeartbeatRequest, DescribeLogDirsRequest, ListGroupsRequest, TopicName,
 };
 use kafka_protocol::protocol::Request;
 use object_store::memory::InMemory;
@@ -36,10 +34,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::api_versions;
 use crate::common::{
-    Client, NON_IDEMPOTENT, batch, fetch_request, iter_batches, offset_commit_request,
-    offset_fetch_request, partition_log_name, produce_request, str_bytes, topic_name,
+    Client, ConfigResource, Fetched, NON_IDEMPOTENT, batch, delete_topic_request, fetch_request,
+    group_id, iter_batches, offset_commit_request, partition_log_name, str_bytes, topic_name,
 };
-use crate::configs::{BROKER, alter_config_request};
 use crate::faulty_store::FaultyStore;
 
 /// The timeout for a whole scenario.
@@ -149,19 +146,12 @@ impl ClusteredBroker {
     /// request, as clients do.
     pub(crate) async fn append(&mut self, topic: &str, value: &str) -> i64 {
         loop {
-            let mut produced = self
-                .client
-                .call(&produce_request(topic, vec![(0, single_record_batch(value))]), 9)
-                .await;
-            let produced = produced.responses.remove(0).partition_responses.remove(0);
+            let produced = self.client.produce_to_existing(topic, single_record_batch(value)).await;
             match produced.error_code {
                 0 => return produced.base_offset,
                 error => assert_eq!(error, ResponseError::UnknownTopicOrPartition.code()),
             }
-            let topic_request = MetadataRequestTopic::default().with_name(Some(topic_name(topic)));
-            self.client
-                .call(&MetadataRequest::default().with_topics(Some(vec![topic_request])), 9)
-                .await;
+            self.client.at_version(9).metadata(topic, true).await;
         }
     }
 
@@ -173,35 +163,18 @@ impl ClusteredBroker {
         count: usize,
     ) -> Vec<String> {
         loop {
-            let (error, _, records) = self.client.fetch(topic, offset).await;
+            let Fetched { error_code, records, .. } = self.client.fetch(topic, offset).await;
             let values: Vec<_> = iter_batches(&records).map(record_value).collect();
-            if error == 0 && values.len() >= count {
+            if error_code == 0 && values.len() >= count {
                 return values;
             }
             sleep(Duration::from_millis(5)).await;
         }
     }
 
-    /// Commits an offset for the empty group `g`. Returns the error code.
-    async fn commit(&mut self, offset: i64) -> i16 {
-        let response = self.client.call(&offset_commit_request("g", offset), 8).await;
-        response.topics[0].partitions[0].error_code
-    }
-
-    async fn committed_offset(&mut self) -> i64 {
-        let response = self.client.call(&offset_fetch_request(), 7).await;
-        response.topics[0].partitions[0].committed_offset
-    }
-
-    async fn list_groups(&mut self) -> Vec<String> {
-        let listed = self.client.call(&ListGroupsRequest::default(), 4).await;
-        listed.groups.iter().map(|group| group.group_id.to_string()).collect()
-    }
-
     /// Returns whether this broker considers itself the coordinator of group `g`.
     pub(crate) async fn is_coordinator(&mut self) -> bool {
-        let request = FindCoordinatorRequest::default().with_key(str_bytes("g"));
-        let response = self.client.call(&request, 3).await;
+        let response = self.client.find_coordinator("g").await;
         response.error_code == 0 && response.port == i32::from(self.port)
     }
 }
@@ -273,15 +246,15 @@ async fn recreated_topic_has_no_old_records_or_offsets() {
             a.append("t", "old").await;
         }
         b.read_values("t", 0, 3).await;
-        assert_eq!(a.commit(2).await, 0);
-        let delete = DeleteTopicsRequest::default().with_topic_names(vec![topic_name("t")]);
+        assert_eq!(a.client.commit_offset("g", 2).await, 0);
+        let delete = delete_topic_request("t");
         let deleted = b.client.call(&delete.with_timeout_ms(1_000), 5).await;
         assert_eq!(deleted.responses[0].error_code, 0);
         assert_eq!(b.append("t", "new").await, 0);
         assert_eq!(a.append("t", "newer").await, 1); // Its metadata may still be stale.
         assert_eq!(a.read_values("t", 0, 2).await, ["new", "newer"]);
         assert_eq!(b.read_values("t", 0, 2).await, ["new", "newer"]);
-        assert_eq!(a.committed_offset().await, -1);
+        assert_eq!(a.client.committed_offset("g").await.offset, -1);
     })
     .await;
 }
@@ -315,21 +288,21 @@ async fn isolated_group_coordinator_fails_over_and_is_fenced() {
         let [mut old, mut new] =
             order_coordinator_first(ClusteredBroker::start_cluster([None; 2], false).await).await;
         old.append("t", "x").await;
-        assert_eq!(old.commit(1).await, 0);
+        assert_eq!(old.client.commit_offset("g", 1).await, 0);
         old.set_store_unreachable(true);
         while !new.is_coordinator().await {
             sleep(Duration::from_millis(100)).await;
         }
-        assert_eq!(new.commit(7).await, 0);
+        assert_eq!(new.client.commit_offset("g", 7).await, 0);
         // The old coordinator does not know yet that it has been replaced.
         let store = Arc::clone(&old.store);
         let reconnect = async {
             sleep(Duration::from_millis(300)).await;
             store.is_unreachable.store(false, Ordering::Relaxed);
         };
-        let (stale, ()) = tokio::join!(old.commit(3), reconnect);
+        let (stale, ()) = tokio::join!(old.client.commit_offset("g", 3), reconnect);
         assert_eq!(stale, ResponseError::NotCoordinator.code());
-        assert_eq!(new.committed_offset().await, 7);
+        assert_eq!(new.client.committed_offset("g").await.offset, 7);
     })
     .await;
 }
@@ -388,8 +361,7 @@ async fn consumers_keep_reading_while_object_storage_rejects_writes() {
                 broker.client.call(&commit_request, 9).await.topics.remove(0).partitions.remove(0);
             assert_eq!(rejected.error_code, ResponseError::CoordinatorNotAvailable.code());
             assert_eq!(broker.client.call(&heartbeat, 1).await.error_code, 0);
-            let all_topics = MetadataRequest::default().with_topics(None);
-            assert_eq!(broker.client.call(&all_topics, 9).await.topics.len(), 1);
+            assert_eq!(broker.client.list_topics().await.len(), 1);
             assert_eq!(broker.read_values("t", 0, 1).await, ["a"]);
         }
         broker.store.is_read_only.store(false, Ordering::Relaxed);
@@ -428,11 +400,15 @@ async fn group_is_listed_only_by_its_coordinator() {
         let [mut a, mut b] =
             order_coordinator_first(ClusteredBroker::start_cluster([None; 2], true).await).await;
         a.append("t", "a").await;
-        while a.commit(1).await != 0 {
+        while a.client.commit_offset("g", 1).await != 0 {
             sleep(Duration::from_millis(20)).await;
         }
-        assert_eq!(a.list_groups().await, ["g"]);
-        assert_eq!(b.list_groups().await, [""; 0]);
+        let groups = a.client.at_version(4).list_groups().await;
+        assert_eq!(
+            groups.into_iter().map(|group| group.group_id).collect::<Vec<_>>(),
+            [group_id("g")]
+        );
+        assert_eq!(b.client.at_version(4).list_groups().await, []);
     })
     .await;
 }
@@ -559,12 +535,13 @@ async fn new_broker_reads_all_existing_records() {
 async fn dynamic_config_propagates_to_all_brokers() {
     run_scenario(async {
         let [mut a, mut b] = ClusteredBroker::start_cluster([None; 2], true).await;
-        let request = alter_config_request((BROKER, ""), "compression.type", Some("zstd"));
-        assert_eq!(a.client.call(&request, 1).await.responses[0].error_code, 0);
+        let altered =
+            a.client.set_config(ConfigResource::Cluster, "compression.type", "zstd").await;
+        assert_eq!(altered.error_code, 0);
         b.append("t", "v").await;
         a.append("t", "w").await;
         loop {
-            let (_, _, records) = b.client.fetch("t", 0).await;
+            let records = b.client.fetch("t", 0).await.records;
             let codecs = iter_batches(&records)
                 .map(|batch| straum_protocol::batch::validate(batch).unwrap().compression);
             let codecs: Vec<_> = codecs.collect();

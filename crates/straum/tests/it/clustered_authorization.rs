@@ -10,9 +10,11 @@ use straum_broker::broker::BrokerOptions;
 use straum_protocol::acl::Operation;
 use tokio::time::sleep;
 
-use crate::authorization::{ADMIN, ALICE, EVE, allow, topic_resource};
 use crate::clustered::{ClusteredBroker, run_scenario};
-use crate::common::{Client, NON_IDEMPOTENT, batch, enforce_acls, str_bytes, super_user};
+use crate::common::{
+    ADMIN, ALICE, Client, EVE, NON_IDEMPOTENT, batch, enforce_acls, str_bytes, super_user,
+    topic_resource,
+};
 use crate::faulty_store::FaultyStore;
 
 /// Starts a broker as if with `--super-user`.
@@ -33,7 +35,7 @@ async fn acl_enforcement_propagates_without_rejecting_authorized_users() {
         ];
         let mut admin = Client::authenticated_as(&a.server, ADMIN);
         admin.create_topic("t", 1, &[]).await;
-        allow(&mut admin, ALICE, Operation::Write, topic_resource("t")).await;
+        admin.allow(ALICE, Operation::Write, topic_resource("t")).await;
 
         let password = ScramCredentialUpsertion::default().with_name(str_bytes("admin"));
         let password = password.with_mechanism(1).with_iterations(4_096);

@@ -13,9 +13,11 @@ use straum_engine::{Append, Command, Outcome, ProducerEpoch, TransactionalProduc
 use tokio::time::sleep;
 
 use crate::clustered::{ClusteredBroker, order_coordinator_first, run_scenario};
-use crate::common::{Client, offset_commit_request, offset_fetch_request, partition_log_name};
+use crate::common::{
+    Client, ProducerIdAndEpoch, TxnProducer, is_error, offset_fetch_request, partition_log_name,
+};
 use crate::compaction::{DAY_MS, advance_time};
-use crate::transactions::{TxnProducer, abort_timed_out_after, is_error, read_committed};
+use crate::transactions::abort_timed_out_after;
 
 /// Starts two brokers with topics `t` and `u`. The first is the group coordinator. Each learns of
 /// the other's writes only from object storage.
@@ -59,7 +61,7 @@ async fn agreed_committed_values<const N: usize>(
     let mut per_broker = Vec::new();
     for broker in brokers {
         broker.server.broker.read_barrier().await.unwrap();
-        per_broker.push(read_committed(&mut broker.client, topic).await);
+        per_broker.push(broker.client.read_committed(topic).await);
     }
     assert!(per_broker.windows(2).all(|pair| pair[0] == pair[1]), "{per_broker:?}");
     per_broker.remove(0)
@@ -93,8 +95,7 @@ async fn write_batch_is_atomic_and_returns_its_own_outcomes() {
 async fn run_transactions(mut client: Client, name: &'static str, version: u8) -> Vec<String> {
     let mut committed_values = Vec::new();
     for number in 0..20 {
-        let mut producer =
-            TxnProducer { id: "a", version, id_and_epoch: (-1, -1), next_sequence: 0 };
+        let mut producer = TxnProducer::uninitialized("a", version);
         while !has_succeeded(producer.init_producer_id(&mut client).await) {}
         let value = format!("{name}{number}");
         if try_transaction(&mut producer, &mut client, &value).await {
@@ -190,8 +191,7 @@ async fn delayed_init_producer_id_does_not_fence_newer_transaction() {
         paused.set_store_unreachable(true);
         let mut client = Client::new(&paused.server);
         let late = tokio::spawn(async move {
-            let mut late =
-                TxnProducer { id: "a", version: 2, id_and_epoch: (-1, -1), next_sequence: 0 };
+            let mut late = TxnProducer::uninitialized("a", 2);
             late.init_producer_id(&mut client).await
         });
         sleep(Duration::from_millis(50)).await; // A slower request only weakens the test.
@@ -258,13 +258,13 @@ async fn lagging_coordinator_accepts_records_and_offsets_for_next_transaction() 
 async fn offset_expiry_retains_newly_staged_offset() {
     run_scenario(async {
         let [mut coordinator, other] = start_two_brokers().await;
-        coordinator.client.call(&offset_commit_request("g", 3), 9).await;
+        coordinator.client.at_version(9).commit_offset("g", 3).await;
         // Offsets are retained for seven days. Advance both clocks, because either broker may
         // timestamp the next entry.
         advance_time(&other.server, 8 * DAY_MS).await;
         advance_time(&coordinator.server, 8 * DAY_MS).await;
         let mut producer = TxnProducer::new(&mut coordinator.client, "a", 2).await;
-        let (id, epoch) = producer.id_and_epoch;
+        let ProducerIdAndEpoch { id, epoch } = producer.id_and_epoch;
         let log = partition_log_name(&coordinator.server, "t");
         let staged = coordinator.server.broker.run_in_coordinator(move |coordination| {
             let producer_epoch =
@@ -284,8 +284,7 @@ async fn offset_expiry_retains_newly_staged_offset() {
         });
         assert_eq!(staged.await.unwrap().await, Ok(vec![Outcome::Done]));
         commit_with_retry(&mut producer, &mut coordinator.client).await;
-        let response = coordinator.client.call(&offset_fetch_request(), 7).await;
-        assert_eq!(response.topics[0].partitions[0].committed_offset, 7);
+        assert_eq!(coordinator.client.committed_offset("g").await.offset, 7);
     })
     .await;
 }

@@ -14,12 +14,11 @@ use straum_broker::broker::Broker;
 use straum_engine::{COMPACTED_PREFIX, ReadBudget, system};
 use straum_protocol::batch::read_header;
 
-use crate::client_scenarios::lookup_offset;
 use crate::common::{
-    Client, DecodedRecords, NON_IDEMPOTENT, OnDiskBroker, batch, compressed_batch, decode_fetched,
-    fetch_request, iter_batches, partition_log_name,
+    Client, ConfigResource, ListedOffset, MAX_TIMESTAMP, NON_IDEMPOTENT, OnDiskBroker,
+    ProducerFields, batch, compressed_batch, decode_fetched, fetch_request, iter_batches,
+    keyed_record, partition_log_name,
 };
-use crate::configs::{TOPIC, alter_config};
 
 pub(crate) const DAY_MS: u64 = 86_400_000;
 
@@ -40,54 +39,6 @@ pub(crate) async fn advance_time(server: &Arc<ServerState>, elapsed_ms: u64) {
 pub(crate) async fn advance_and_compact(broker: &OnDiskBroker, elapsed_ms: u64) {
     advance_time(broker.server(), elapsed_ms).await;
     new_compactor(broker.server()).compact_due_partitions().await.unwrap();
-}
-
-/// Produces one batch with the given keys and values, and returns its base offset.
-pub(crate) async fn produce_keyed(
-    client: &mut Client,
-    topic: &str,
-    records: &[(&str, Option<&str>)],
-) -> i64 {
-    let records: Vec<_> = records.iter().map(|(key, value)| (5, Some(*key), *value)).collect();
-    let produced = client.produce(topic, compressed_batch(0, &records)).await;
-    assert_eq!(produced.error_code, 0);
-    produced.base_offset
-}
-
-/// Reads partition 0 from `offset` to the end. Like a consumer, it resumes after the last offset of
-/// each batch.
-pub(crate) async fn read_from(client: &mut Client, topic: &str, offset: u64) -> DecodedRecords {
-    let mut consumed = DecodedRecords::new();
-    let mut next = offset;
-    loop {
-        let (error, end, records) = client.fetch(topic, next.cast_signed()).await;
-        assert_eq!(error, 0);
-        if next == end.cast_unsigned() {
-            return consumed;
-        }
-        let last = iter_batches(&records).last().unwrap();
-        let [base, delta] = [0..8, 23..27]
-            .map(|range| last[range].iter().fold(0, |number, byte| number << 8 | u64::from(*byte)));
-        consumed.extend(decode_fetched(&records).into_iter().filter(|(offset, _)| *offset >= next));
-        next = base + delta + 1;
-    }
-}
-
-/// Returns the offset, key and value of every record in partition 0.
-pub(crate) async fn read_all(
-    client: &mut Client,
-    topic: &str,
-) -> Vec<(u64, String, Option<String>)> {
-    let records = read_from(client, topic, 0).await.into_iter();
-    records.map(|(offset, (_, key, value))| (offset, key.unwrap_or_default(), value)).collect()
-}
-
-pub(crate) fn keyed_record(
-    offset: u64,
-    key: &str,
-    value: Option<&str>,
-) -> (u64, String, Option<String>) {
-    (offset, key.into(), value.map(str::to_owned))
 }
 
 /// Returns the number of compacted prefixes in the journal, and how many of them are installed in a
@@ -116,27 +67,26 @@ async fn consumer_reaches_log_end_when_last_record_is_expired_tombstone() {
     let mut broker = OnDiskBroker::new();
     let configs = [COMPACTED[0], COMPACTED[1], ("delete.retention.ms", "0")];
     broker.client.create_topic("t", 1, &configs).await;
-    produce_keyed(&mut broker.client, "t", &[("a", Some("1")), ("b", Some("2")), ("b", None)])
-        .await;
+    broker.client.produce_keyed("t", &[("a", Some("1")), ("b", Some("2")), ("b", None)]).await;
     advance_and_compact(&broker, DAY_MS).await;
-    assert_eq!(read_all(&mut broker.client, "t").await.len(), 2);
+    assert_eq!(broker.client.read_all("t").await.len(), 2);
     for _ in 0..2 {
         broker.restart().await;
         advance_and_compact(&broker, 2 * DAY_MS).await;
-        assert_eq!(read_all(&mut broker.client, "t").await, [keyed_record(0, "a", Some("1"))]);
+        assert_eq!(broker.client.read_all("t").await, [keyed_record(0, "a", Some("1"))]);
     }
     let waiting = fetch_request("t", &[0], 1).with_min_bytes(1).with_max_wait_ms(60_000);
     let mut consumer = Client::new(broker.server());
     let response = tokio::time::timeout(Duration::from_millis(50), consumer.call(&waiting, 11));
     assert!(response.await.is_err(), "the empty batch alone must not end the wait");
-    produce_keyed(&mut broker.client, "t", &[("a", None)]).await;
-    let (_, _, fetched) = broker.client.fetch("t", 1).await;
-    assert_eq!(decode_fetched(&fetched)[0].0, 3, "the empty batch is skipped");
+    broker.client.produce_keyed("t", &[("a", None)]).await;
+    let fetched = broker.client.fetch("t", 1).await.records;
+    assert_eq!(decode_fetched(&fetched)[0].offset, 3, "the empty batch is skipped");
     for _ in 0..2 {
         advance_and_compact(&broker, DAY_MS).await;
     }
-    assert_eq!(read_all(&mut broker.client, "t").await, []);
-    assert_eq!(lookup_offset(&mut broker.client, "t", -3).await, (-1, -1));
+    assert_eq!(broker.client.read_all("t").await, []);
+    assert_eq!(broker.client.list_offset("t", MAX_TIMESTAMP).await, ListedOffset::NONE);
 }
 
 #[tokio::test]
@@ -153,8 +103,8 @@ async fn cold_key_expires_although_hot_key_is_written() {
     for _ in 0..2 {
         retention.enforce(&broker.server().broker).await.unwrap();
     }
-    assert_eq!(lookup_offset(&mut broker.client, "t", -2).await.1, 1);
-    assert_eq!(read_from(&mut broker.client, "t", 1).await.len(), 1);
+    assert_eq!(broker.client.earliest_offset("t").await, 1);
+    assert_eq!(broker.client.read_from("t", 1).await.len(), 1);
 }
 
 #[tokio::test]
@@ -167,7 +117,7 @@ async fn timestamps_cannot_make_compaction_write_a_batch_per_record() {
     let records: Vec<_> = keys.iter().map(|(age, key)| (time_ms(age), Some(&**key), "v")).collect();
     broker.client.produce("t", batch(NON_IDEMPOTENT, &records)).await;
     advance_and_compact(&broker, 1).await;
-    let (_, _, fetched) = broker.client.fetch("t", 0).await;
+    let fetched = broker.client.fetch("t", 0).await.records;
     assert_eq!(decode_fetched(&fetched).len(), 200);
     assert!((2..=10).contains(&iter_batches(&fetched).count()));
 }
@@ -181,12 +131,12 @@ async fn merged_record_without_timestamp_keeps_its_append_time() {
     let appended_ms = broker.server().broker.read(|broker| broker.now().time_ms).await.unwrap();
     broker.client.produce("t", batch(NON_IDEMPOTENT, &[(-1, Some("young"), "v")])).await;
     advance_and_compact(&broker, DAY_MS).await;
-    assert_eq!(iter_batches(&broker.client.fetch("t", 0).await.2).count(), 1);
-    assert_ne!(lookup_offset(&mut broker.client, "t", appended_ms.cast_signed()).await.1, -1);
+    assert_eq!(iter_batches(&broker.client.fetch("t", 0).await.records).count(), 1);
+    assert_ne!(broker.client.list_offset("t", appended_ms.cast_signed()).await.offset, -1);
 
     broker.client.produce("t", batch(NON_IDEMPOTENT, &[(9, Some("timed"), "v")])).await;
     advance_and_compact(&broker, 2 * DAY_MS).await;
-    let (_, _, fetched) = broker.client.fetch("t", 0).await;
+    let fetched = broker.client.fetch("t", 0).await.records;
     assert_eq!(iter_batches(&fetched).count(), 2, "a batch is indexed by one kind of time");
 }
 
@@ -200,23 +150,18 @@ async fn fetch_from_compacted_offset_returns_next_record() {
         let repeated_key = format!("{}", n % 3);
         let unique_key = format!("whole {n}");
         let value = if n % 7 == 0 { &long } else { "short" };
-        produce_keyed(
-            &mut broker.client,
-            "t",
-            &[("a", Some("1")), (&repeated_key, Some("2")), ("a", None)],
-        )
-        .await;
-        produce_keyed(&mut broker.client, "t", &[(&unique_key, Some(value))]).await;
+        broker
+            .client
+            .produce_keyed("t", &[("a", Some("1")), (&repeated_key, Some("2")), ("a", None)])
+            .await;
+        broker.client.produce_keyed("t", &[(&unique_key, Some(value))]).await;
     }
     advance_and_compact(&broker, 1).await;
-    let records = read_from(&mut broker.client, "t", 0).await;
+    let records = broker.client.read_from("t", 0).await;
     assert_eq!(records.len(), 20 + 3 + 1);
     for from in 0..80 {
-        let rest = records.iter().filter(|(offset, _)| *offset >= from).cloned();
-        assert_eq!(
-            read_from(&mut broker.client, "t", from).await,
-            rest.collect::<DecodedRecords>()
-        );
+        let rest = records.iter().filter(|record| record.offset >= from).cloned();
+        assert_eq!(broker.client.read_from("t", from).await, rest.collect::<Vec<_>>());
     }
 }
 
@@ -225,19 +170,17 @@ async fn fetch_from_compacted_offset_returns_next_record() {
 async fn tombstone_expires_after_one_day_without_resurrecting_older_values() {
     let mut broker = OnDiskBroker::new();
     broker.client.create_topic("t", 1, &COMPACTED).await;
-    produce_keyed(
-        &mut broker.client,
-        "t",
-        &[("k", Some("old")), ("k", Some("newer")), ("k", None)],
-    )
-    .await;
+    broker
+        .client
+        .produce_keyed("t", &[("k", Some("old")), ("k", Some("newer")), ("k", None)])
+        .await;
     let mut absent_hours = 0;
     let mut elapsed_ms = 0;
     for hour in 0..30 {
         let client = &mut broker.client;
-        let next = produce_keyed(client, "t", &[("hour", Some("starts"))]).await.cast_unsigned();
+        let next = client.produce_keyed("t", &[("hour", Some("starts"))]).await.cast_unsigned();
         let deleted: Vec<_> =
-            read_all(client, "t").await.into_iter().filter(|(_, key, _)| key == "k").collect();
+            client.read_all("t").await.into_iter().filter(|record| record.key == "k").collect();
         if hour > 0 {
             let has_tombstone = deleted == [keyed_record(2, "k", None)];
             assert!(has_tombstone || hour > 24 && deleted.is_empty(), "{hour} {deleted:?}");
@@ -249,7 +192,7 @@ async fn tombstone_expires_after_one_day_without_resurrecting_older_values() {
             broker.restart().await; // Resets the broker's clock to real time.
             elapsed_ms = DAY_MS / 24 * (hour + 1);
         }
-        assert_eq!(read_all(&mut broker.client, "t").await.last().unwrap().0, next);
+        assert_eq!(broker.client.read_all("t").await.last().unwrap().offset, next);
     }
     assert!(absent_hours > 0, "the tombstone must eventually be deleted");
 }
@@ -262,7 +205,7 @@ async fn highest_offset_wins_regardless_of_timestamp() {
         broker.client.produce("t", batch(NON_IDEMPOTENT, &[(time, Some("k"), value)])).await;
     }
     advance_and_compact(&broker, 1).await;
-    assert_eq!(read_all(&mut broker.client, "t").await, [keyed_record(1, "k", Some("second"))]);
+    assert_eq!(broker.client.read_all("t").await, [keyed_record(1, "k", Some("second"))]);
 }
 
 #[tokio::test]
@@ -272,14 +215,14 @@ async fn md5_collisions_stay_distinct_and_empty_key_is_compacted() {
     let key_a = "TEXTCOLLBYfGiJUETHQ4hAcKSMd5zYpgqf1YRDhkmxHkhPWptrkoyz28wnI9V0aHeAuaKnak";
     let key_b = "TEXTCOLLBYfGiJUETHQ4hEcKSMd5zYpgqf1YRDhkmxHkhPWptrkoyz28wnI9V0aHeAuaKnak";
     let written = [(key_a, Some("1")), (key_b, Some("2")), ("", Some("3")), ("", Some("4"))];
-    produce_keyed(&mut broker.client, "t", &written).await;
+    broker.client.produce_keyed("t", &written).await;
     advance_and_compact(&broker, 1).await;
     let retained = [
         keyed_record(0, key_a, Some("1")),
         keyed_record(1, key_b, Some("2")),
         keyed_record(3, "", Some("4")),
     ];
-    assert_eq!(read_all(&mut broker.client, "t").await, retained);
+    assert_eq!(broker.client.read_all("t").await, retained);
 }
 
 #[tokio::test]
@@ -289,7 +232,7 @@ async fn null_key_records_are_scanned_once_and_deleted_when_a_keyed_record_follo
     client.create_topic("t", 1, &[]).await;
     client.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "a"), (2, None, "b")])).await;
     for (config, value) in COMPACTED {
-        alter_config(client, (TOPIC, "t"), config, Some(value)).await;
+        client.set_config(ConfigResource::Topic("t"), config, value).await;
     }
     let mut compactor = new_compactor(broker.server());
     compactor.compact_due_partitions().await.unwrap();
@@ -297,22 +240,23 @@ async fn null_key_records_are_scanned_once_and_deleted_when_a_keyed_record_follo
     assert!(!read_before.ends_with(" 0"), "{read_before}");
     compactor.compact_due_partitions().await.unwrap();
     assert_eq!(compaction_bytes_read_metric(broker.server()), read_before);
-    assert_eq!(read_all(&mut broker.client, "t").await.len(), 2);
-    produce_keyed(&mut broker.client, "t", &[("k", Some("v"))]).await;
+    assert_eq!(broker.client.read_all("t").await.len(), 2);
+    broker.client.produce_keyed("t", &[("k", Some("v"))]).await;
     advance_and_compact(&broker, 1).await;
-    assert_eq!(read_all(&mut broker.client, "t").await, [keyed_record(2, "k", Some("v"))]);
+    assert_eq!(broker.client.read_all("t").await, [keyed_record(2, "k", Some("v"))]);
 }
 
 #[tokio::test]
 async fn retry_of_compacted_batch_returns_original_offset() {
     let mut broker = OnDiskBroker::new();
     broker.client.create_topic("t", 1, &COMPACTED).await;
-    let sequenced_batch = |sequence| batch((7, 0, sequence), &[(1, Some("k"), "v")]);
+    let sequenced_batch =
+        |sequence| batch(ProducerFields::first_epoch(7, sequence), &[(1, Some("k"), "v")]);
     for sequence in 0..3 {
         broker.client.produce("t", sequenced_batch(sequence)).await;
     }
     advance_and_compact(&broker, 1).await;
-    assert_eq!(read_all(&mut broker.client, "t").await.len(), 1);
+    assert_eq!(broker.client.read_all("t").await.len(), 1);
     for (sequence, offset) in [(1, 1), (2, 2), (3, 3)] {
         let produced = broker.client.produce("t", sequenced_batch(sequence)).await;
         assert_eq!((produced.error_code, produced.base_offset), (0, offset));
@@ -325,7 +269,7 @@ async fn pending_read_survives_prefix_replacement() {
     broker.client.create_topic("t", 1, &COMPACTED).await;
     let value = "x".repeat(3_000);
     for n in 0..30 {
-        produce_keyed(&mut broker.client, "t", &[(&format!("{}", n % 20), Some(&value))]).await;
+        broker.client.produce_keyed("t", &[(&format!("{}", n % 20), Some(&value))]).await;
     }
     advance_and_compact(&broker, 1).await;
     let log = partition_log_name(broker.server(), "t");
@@ -334,7 +278,7 @@ async fn pending_read_survives_prefix_replacement() {
     };
     let pending_read = broker.server().broker.read(plan).await.unwrap();
     for n in 0..5 {
-        produce_keyed(&mut broker.client, "t", &[(&format!("{n}"), Some(&value))]).await;
+        broker.client.produce_keyed("t", &[(&format!("{n}"), Some(&value))]).await;
         advance_and_compact(&broker, 1).await;
     }
     assert!(pending_read.fetch().unwrap().iter().count() > 0);
@@ -351,15 +295,15 @@ async fn compaction_runs_alongside_retention_and_prefix_counts_toward_retention_
     let value = "x".repeat(9_000);
     let mut retention = RetentionEnforcer::default();
     for n in 0..30 {
-        produce_keyed(&mut broker.client, "t", &[(&format!("{n}"), Some(&value))]).await;
+        broker.client.produce_keyed("t", &[(&format!("{n}"), Some(&value))]).await;
         retention.enforce(&broker.server().broker).await.unwrap();
         advance_and_compact(&broker, 10_000).await;
         assert_eq!(count_prefixes(broker.server()).await, (1, 1), "{n}");
     }
-    let start = lookup_offset(&mut broker.client, "t", -2).await.1.cast_unsigned();
+    let start = broker.client.earliest_offset("t").await.cast_unsigned();
     assert!((17..=19).contains(&start), "{start}");
-    let retained = read_from(&mut broker.client, "t", start).await;
-    assert!(retained.iter().map(|record| record.0).eq(start..30));
+    let retained = broker.client.read_from("t", start).await;
+    assert!(retained.iter().map(|record| record.offset).eq(start..30));
 }
 
 #[tokio::test]
@@ -370,16 +314,16 @@ async fn retention_bytes_is_still_enforced_after_the_compacted_prefix_has_shrunk
     let value = "x".repeat(9_000);
     let mut retention = RetentionEnforcer::default();
     for n in 0..40 {
-        produce_keyed(&mut broker.client, "t", &[(&format!("{n}"), Some(&value))]).await;
+        broker.client.produce_keyed("t", &[(&format!("{n}"), Some(&value))]).await;
         if n == 30 {
-            alter_config(&mut broker.client, (TOPIC, "t"), "retention.bytes", Some("30000")).await;
+            broker.client.set_config(ConfigResource::Topic("t"), "retention.bytes", "30000").await;
         }
         advance_and_compact(&broker, 10_000).await;
         for _ in 0..3 {
             retention.enforce(&broker.server().broker).await.unwrap();
         }
     }
-    let start = lookup_offset(&mut broker.client, "t", -2).await.1;
+    let start = broker.client.earliest_offset("t").await;
     assert!((34..=37).contains(&start), "{start}");
 }
 
@@ -390,13 +334,24 @@ async fn timestamp_lookups_return_only_retained_records() {
     for (time, key) in [(100, "a"), (900, "b"), (300, "c"), (400, "b"), (350, "d")] {
         broker.client.produce("t", batch(NON_IDEMPOTENT, &[(time, Some(key), "v")])).await;
     }
-    assert_eq!(lookup_offset(&mut broker.client, "t", -3).await, (900, 1));
+    assert_eq!(
+        broker.client.list_offset("t", MAX_TIMESTAMP).await,
+        ListedOffset { timestamp: 900, offset: 1 }
+    );
     advance_and_compact(&broker, 1).await;
-    for (time, expected) in [(0, (100, 0)), (101, (300, 2)), (301, (400, 3)), (401, (-1, -1))] {
-        assert_eq!(lookup_offset(&mut broker.client, "t", time).await, expected);
+    for (time, expected) in [
+        (0, ListedOffset { timestamp: 100, offset: 0 }),
+        (101, ListedOffset { timestamp: 300, offset: 2 }),
+        (301, ListedOffset { timestamp: 400, offset: 3 }),
+        (401, ListedOffset::NONE),
+    ] {
+        assert_eq!(broker.client.list_offset("t", time).await, expected);
     }
-    assert_eq!(lookup_offset(&mut broker.client, "t", -3).await, (400, 3));
-    assert_eq!(lookup_offset(&mut broker.client, "t", -2).await.1, 0);
+    assert_eq!(
+        broker.client.list_offset("t", MAX_TIMESTAMP).await,
+        ListedOffset { timestamp: 400, offset: 3 }
+    );
+    assert_eq!(broker.client.earliest_offset("t").await, 0);
 }
 
 #[tokio::test]
@@ -424,10 +379,10 @@ async fn rewritten_batches_keep_codec_and_may_exceed_max_message_bytes() {
         let records = fetched.responses[0].partitions[0].records.clone().unwrap();
         let first = iter_batches(&records).next().unwrap();
         assert!(first.len() > 300 && read_header(first).unwrap().compression == codec);
-        let retained = read_all(&mut broker.client, &topic).await;
+        let retained = broker.client.read_all(&topic).await;
         assert_eq!(retained.len(), 31);
         let last: BTreeMap<_, _> =
-            retained.into_iter().map(|(_, key, value)| (key, value)).collect();
+            retained.into_iter().map(|record| (record.key, record.value)).collect();
         assert_eq!(last["9"], Some(format!("{}", 39 * 7_919).repeat(9)));
     }
 }

@@ -15,7 +15,7 @@ use straum_engine::{
 };
 use straum_protocol::batch::{base_offset, put_prefix};
 
-use crate::common::{NON_IDEMPOTENT, batch, decode_fetched};
+use crate::common::{DecodedRecord, NON_IDEMPOTENT, batch, decode_fetched};
 
 const NOW: Now = Now { time_ms: 1_000, elapsed_ms: 0 };
 
@@ -100,7 +100,7 @@ impl SimulatedLog {
         }
         let mut last = BTreeMap::new();
         let records = decode_fetched(&fetched);
-        for (offset, (_, key, value)) in &records {
+        for DecodedRecord { offset, key, value, .. } in &records {
             assert_eq!(value.as_deref(), Some(&*offset.to_string()));
             last.insert(key.clone().unwrap(), usize::try_from(*offset).unwrap());
         }

@@ -3,21 +3,18 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use kafka_protocol::messages::DeleteTopicsRequest;
 use straum_broker::api::server::ServerState;
 use straum_engine::{Append, COMPACTED_PREFIX, Command};
 
-use crate::client_scenarios::{delete_records, lookup_offset};
 use crate::clustered::{ClusteredBroker, order_coordinator_first, run_scenario};
 use crate::common::{
-    NON_IDEMPOTENT, OnDiskBroker, batch, batch_from_body, decode_fetched, iter_batches,
-    partition_log_name, topic_name,
+    BatchTimes, ConfigResource, Fetched, NON_IDEMPOTENT, OnDiskBroker, batch, batch_from_body,
+    decode_fetched, iter_batches, keyed_record, partition_log_name,
 };
 use crate::compaction::{
     COMPACTED, DAY_MS, advance_and_compact, advance_time, compaction_bytes_read_metric,
-    count_prefixes, keyed_record, new_compactor, produce_keyed, read_all, read_from,
+    count_prefixes, new_compactor,
 };
-use crate::configs::{BROKER, TOPIC, alter_config};
 
 /// Returns the broker's clock as a record timestamp, in milliseconds since the Unix epoch.
 async fn now_ms(server: &Arc<ServerState>) -> i64 {
@@ -43,14 +40,12 @@ impl ThrottledPass {
         let mut broker = OnDiskBroker::new();
         broker.client.create_topic("t", 1, &[("cleanup.policy", policy), COMPACTED[1]]).await;
         for n in 0..20 {
-            produce_keyed(
-                &mut broker.client,
-                "t",
-                &[(&format!("{}", n % 10), Some(&format!("{n}")))],
-            )
-            .await;
+            broker
+                .client
+                .produce_keyed("t", &[(&format!("{}", n % 10), Some(&format!("{n}")))])
+                .await;
         }
-        alter_config(&mut broker.client, (BROKER, ""), THROTTLE_CONFIG, Some("1")).await;
+        broker.client.set_config(ConfigResource::Cluster, THROTTLE_CONFIG, "1").await;
         let server = Arc::clone(broker.server());
         let mut compactor = new_compactor(&server);
         let pass = tokio::spawn(async move { compactor.compact_due_partitions().await.unwrap() });
@@ -63,7 +58,7 @@ impl ThrottledPass {
     /// Lets the pass finish, and checks that it left no orphaned prefix.
     async fn finish(mut self) -> OnDiskBroker {
         assert!(!self.pass.is_finished());
-        alter_config(&mut self.broker.client, (BROKER, ""), THROTTLE_CONFIG, None).await;
+        self.broker.client.reset_config(ConfigResource::Cluster, THROTTLE_CONFIG).await;
         self.pass.await.unwrap();
         let (total, installed) = count_prefixes(self.broker.server()).await;
         assert_eq!(total, installed, "an orphaned compacted prefix remains");
@@ -75,37 +70,38 @@ impl ThrottledPass {
 async fn topic_recreated_during_pass_has_no_old_records() {
     let mut pass = ThrottledPass::start("compact").await;
     let client = &mut pass.broker.client;
-    let delete = DeleteTopicsRequest::default().with_topic_names(vec![topic_name("t")]);
-    assert_eq!(client.call(&delete, 3).await.responses[0].error_code, 0);
+    assert_eq!(client.at_version(3).delete_topic("t").await, 0);
     client.create_topic("t", 1, &COMPACTED).await;
     for n in 0..30 {
-        produce_keyed(client, "t", &[(&format!("{n}"), Some("new"))]).await;
+        client.produce_keyed("t", &[(&format!("{n}"), Some("new"))]).await;
     }
     let mut broker = pass.finish().await;
-    let records = read_all(&mut broker.client, "t").await;
-    assert!(records.len() == 30 && records.iter().all(|record| record.2.as_deref() == Some("new")));
+    let records = broker.client.read_all("t").await;
+    assert!(
+        records.len() == 30 && records.iter().all(|record| record.value.as_deref() == Some("new"))
+    );
 }
 
 #[tokio::test]
 async fn records_deleted_during_pass_are_not_resurrected() {
     for before in [13, 20] {
         let mut pass = ThrottledPass::start("compact,delete").await;
-        assert_eq!(delete_records(&mut pass.broker.client, "t", before).await, (0, before));
+        assert_eq!(pass.broker.client.delete_records("t", before).await, Ok(before));
         let mut broker = pass.finish().await;
-        assert_eq!(lookup_offset(&mut broker.client, "t", -2).await.1, before);
-        let retained = read_from(&mut broker.client, "t", before.cast_unsigned()).await;
-        assert!(retained.iter().map(|record| record.0).eq(before.cast_unsigned()..20));
+        assert_eq!(broker.client.earliest_offset("t").await, before);
+        let retained = broker.client.read_from("t", before.cast_unsigned()).await;
+        assert!(retained.iter().map(|record| record.offset).eq(before.cast_unsigned()..20));
     }
 }
 
 #[tokio::test]
 async fn disabling_compaction_aborts_running_pass() {
     let mut pass = ThrottledPass::start("compact").await;
-    alter_config(&mut pass.broker.client, (TOPIC, "t"), "cleanup.policy", Some("delete")).await;
+    pass.broker.client.set_config(ConfigResource::Topic("t"), "cleanup.policy", "delete").await;
     let mut broker = pass.finish().await;
-    assert_eq!(read_all(&mut broker.client, "t").await.len(), 20);
+    assert_eq!(broker.client.read_all("t").await.len(), 20);
     advance_and_compact(&broker, DAY_MS).await;
-    assert_eq!(read_all(&mut broker.client, "t").await.len(), 20);
+    assert_eq!(broker.client.read_all("t").await.len(), 20);
 }
 
 /// The free space on a simulated disk that is filling up.
@@ -115,20 +111,20 @@ static FREE_BYTES: AtomicU64 = AtomicU64::new(100);
 async fn pass_aborts_on_low_disk_space_and_is_retried() {
     let mut broker = OnDiskBroker::new();
     broker.client.create_topic("t", 1, &COMPACTED).await;
-    produce_keyed(&mut broker.client, "t", &[("k", Some("1")), ("k", Some("2"))]).await;
+    broker.client.produce_keyed("t", &[("k", Some("1")), ("k", Some("2"))]).await;
     let mut compactor = new_compactor(broker.server());
     compactor.free_bytes = |_| Ok(FREE_BYTES.fetch_sub(40, Ordering::Relaxed)); // Each check finds less.
     compactor.compact_due_partitions().await.unwrap();
     assert_eq!(count_prefixes(broker.server()).await, (0, 0));
     let produced = broker.client.produce("t", batch(NON_IDEMPOTENT, &[(1, Some("k"), "3")])).await;
     assert_eq!((produced.error_code, produced.base_offset), (0, 2));
-    assert_eq!(read_all(&mut broker.client, "t").await.len(), 3);
+    assert_eq!(broker.client.read_all("t").await.len(), 3);
     compactor.free_bytes = |_| Ok(1);
     compactor.compact_due_partitions().await.unwrap();
-    assert_eq!(read_all(&mut broker.client, "t").await.len(), 3, "the retry backs off");
+    assert_eq!(broker.client.read_all("t").await.len(), 3, "the retry backs off");
     advance_time(broker.server(), 30_000).await;
     compactor.compact_due_partitions().await.unwrap();
-    let retained = read_all(&mut broker.client, "t").await;
+    let retained = broker.client.read_all("t").await;
     assert_eq!(
         retained,
         [keyed_record(2, "k", Some("3"))],
@@ -140,7 +136,7 @@ async fn pass_aborts_on_low_disk_space_and_is_retried() {
 async fn orphaned_prefix_is_deleted_and_installed_prefix_is_retained() {
     let mut broker = OnDiskBroker::new();
     broker.client.create_topic("t", 1, &COMPACTED).await;
-    produce_keyed(&mut broker.client, "t", &[("k", Some("1")), ("k", Some("2"))]).await;
+    broker.client.produce_keyed("t", &[("k", Some("1")), ("k", Some("2"))]).await;
     advance_and_compact(&broker, 1).await;
     let prefix_name =
         format!("{}{COMPACTED_PREFIX}0123456789abcdef", partition_log_name(broker.server(), "t"));
@@ -149,7 +145,7 @@ async fn orphaned_prefix_is_deleted_and_installed_prefix_is_retained() {
     broker.restart().await;
     advance_and_compact(&broker, 1).await;
     assert_eq!(count_prefixes(broker.server()).await, (1, 1));
-    assert_eq!(read_all(&mut broker.client, "t").await, [keyed_record(1, "k", Some("2"))]);
+    assert_eq!(broker.client.read_all("t").await, [keyed_record(1, "k", Some("2"))]);
 }
 
 #[tokio::test]
@@ -166,11 +162,11 @@ async fn min_compaction_lag_protects_recent_record_and_its_successors() {
     }
     for _ in 0..2 {
         advance_and_compact(&broker, 60_000).await;
-        let offsets = read_all(&mut broker.client, "t").await.into_iter().map(|record| record.0);
+        let offsets = broker.client.read_all("t").await.into_iter().map(|record| record.offset);
         assert_eq!(offsets.collect::<Vec<_>>(), [1, 2, 3, 4]);
     }
     advance_and_compact(&broker, DAY_MS).await;
-    assert_eq!(read_all(&mut broker.client, "t").await, [keyed_record(4, "k", Some("5"))]);
+    assert_eq!(broker.client.read_all("t").await, [keyed_record(4, "k", Some("5"))]);
 }
 
 #[tokio::test]
@@ -180,40 +176,40 @@ async fn recent_record_in_compacted_prefix_does_not_block_compaction() {
     let soon_ms = now_ms(broker.server()).await + 1_800_000;
     broker.client.produce("t", batch(NON_IDEMPOTENT, &[(soon_ms, Some("k"), "1")])).await;
     advance_and_compact(&broker, 1).await;
-    alter_config(&mut broker.client, (TOPIC, "t"), "min.compaction.lag.ms", Some("60000")).await;
-    produce_keyed(&mut broker.client, "t", &[("k", Some("2"))]).await;
+    broker.client.set_config(ConfigResource::Topic("t"), "min.compaction.lag.ms", "60000").await;
+    broker.client.produce_keyed("t", &[("k", Some("2"))]).await;
     advance_and_compact(&broker, 60_000).await;
-    assert_eq!(read_all(&mut broker.client, "t").await, [keyed_record(1, "k", Some("2"))]);
+    assert_eq!(broker.client.read_all("t").await, [keyed_record(1, "k", Some("2"))]);
 }
 
 #[tokio::test]
 async fn max_compaction_lag_triggers_pass_but_old_timestamps_do_not() {
     let mut broker = OnDiskBroker::new();
     broker.client.create_topic("t", 1, &[COMPACTED[0], ("max.compaction.lag.ms", "3600000")]).await;
-    produce_keyed(&mut broker.client, "t", &[("k", Some("1")), ("k", Some("2"))]).await;
+    broker.client.produce_keyed("t", &[("k", Some("1")), ("k", Some("2"))]).await;
     advance_and_compact(&broker, 1).await; // The first pass is due immediately.
-    assert_eq!(read_all(&mut broker.client, "t").await.len(), 1);
+    assert_eq!(broker.client.read_all("t").await.len(), 1);
     let read_before = compaction_bytes_read_metric(broker.server());
-    produce_keyed(&mut broker.client, "t", &[("k", Some("3"))]).await; // Its timestamp is in 1970.
+    broker.client.produce_keyed("t", &[("k", Some("3"))]).await; // Its timestamp is in 1970.
     for _ in 0..10 {
         advance_and_compact(&broker, 10_000).await;
     }
     assert_eq!(compaction_bytes_read_metric(broker.server()), read_before);
     advance_and_compact(&broker, 3_600_000).await;
-    assert_eq!(read_all(&mut broker.client, "t").await, [keyed_record(2, "k", Some("3"))]);
+    assert_eq!(broker.client.read_all("t").await, [keyed_record(2, "k", Some("3"))]);
 }
 
 #[tokio::test]
 async fn clock_jump_does_not_delay_later_passes() {
     let mut broker = OnDiskBroker::new();
     broker.client.create_topic("t", 1, &[COMPACTED[0], ("max.compaction.lag.ms", "3600000")]).await;
-    produce_keyed(&mut broker.client, "t", &[("k", Some("1"))]).await;
+    broker.client.produce_keyed("t", &[("k", Some("1"))]).await;
     advance_and_compact(&broker, 1_000 * DAY_MS).await;
     broker.restart().await; // Resets the broker's clock to real time.
     for value in ["2", "3"] {
-        produce_keyed(&mut broker.client, "t", &[("k", Some(value))]).await;
+        broker.client.produce_keyed("t", &[("k", Some(value))]).await;
         advance_and_compact(&broker, 3_600_000).await;
-        assert_eq!(read_all(&mut broker.client, "t").await.len(), 1);
+        assert_eq!(broker.client.read_all("t").await.len(), 1);
     }
 }
 
@@ -224,9 +220,9 @@ async fn compaction_requires_half_dirty_and_one_mebibyte() {
     let value = "x".repeat(300_000);
     let mut counts = Vec::new();
     for n in 0..12 {
-        produce_keyed(&mut broker.client, "t", &[(&format!("{}", n % 6), Some(&value))]).await;
+        broker.client.produce_keyed("t", &[(&format!("{}", n % 6), Some(&value))]).await;
         advance_and_compact(&broker, 10_000).await;
-        counts.push(read_all(&mut broker.client, "t").await.len());
+        counts.push(broker.client.read_all("t").await.len());
     }
     assert_eq!(counts, [1, 2, 3, 4, 5, 6, 7, 8, 6, 7, 8, 9]);
 }
@@ -240,7 +236,7 @@ async fn short_segment_ms_compacts_tiny_topic() {
     broker.client.create_topic("small", 1, &[COMPACTED[0]]).await;
     let mut compactor = new_compactor(broker.server());
     for topic in ["try", "small"] {
-        produce_keyed(&mut broker.client, topic, &[("k", Some("1")), ("k", Some("2"))]).await;
+        broker.client.produce_keyed(topic, &[("k", Some("1")), ("k", Some("2"))]).await;
     }
     for (elapsed_ms, retained) in
         [(0, [2, 2]), (60_000, [1, 2]), (DAY_MS, [1, 2]), (7 * DAY_MS, [1, 1])]
@@ -249,7 +245,7 @@ async fn short_segment_ms_compacts_tiny_topic() {
         compactor.compact_due_partitions().await.unwrap();
         let client = &mut broker.client;
         assert_eq!(
-            [read_all(client, "try").await.len(), read_all(client, "small").await.len()],
+            [client.read_all("try").await.len(), client.read_all("small").await.len()],
             retained
         );
     }
@@ -260,13 +256,13 @@ async fn trailing_tombstone_does_not_trigger_repeated_passes() {
     let mut broker = OnDiskBroker::new();
     let configs = [COMPACTED[0], COMPACTED[1], ("delete.retention.ms", "0")];
     broker.client.create_topic("t", 1, &configs).await;
-    produce_keyed(&mut broker.client, "t", &[("a", Some("1")), ("b", None), ("c", None)]).await;
+    broker.client.produce_keyed("t", &[("a", Some("1")), ("b", None), ("c", None)]).await;
     advance_and_compact(&broker, 1).await;
-    produce_keyed(&mut broker.client, "t", &[("b", None), ("c", None)]).await;
+    broker.client.produce_keyed("t", &[("b", None), ("c", None)]).await;
     for _ in 0..2 {
         advance_and_compact(&broker, DAY_MS).await;
     }
-    assert_eq!(read_all(&mut broker.client, "t").await, [keyed_record(0, "a", Some("1"))]);
+    assert_eq!(broker.client.read_all("t").await, [keyed_record(0, "a", Some("1"))]);
     let read_before = compaction_bytes_read_metric(broker.server());
     for _ in 0..10 {
         advance_and_compact(&broker, DAY_MS).await;
@@ -278,7 +274,7 @@ async fn trailing_tombstone_does_not_trigger_repeated_passes() {
 async fn compaction_and_fetch_handle_gap_of_billions_of_offsets() {
     let mut broker = OnDiskBroker::new();
     broker.client.create_topic("t", 1, &COMPACTED).await;
-    produce_keyed(&mut broker.client, "t", &[("a", Some("1")), ("b", Some("1"))]).await;
+    broker.client.produce_keyed("t", &[("a", Some("1")), ("b", Some("1"))]).await;
     let log = partition_log_name(broker.server(), "t");
     let record = batch(NON_IDEMPOTENT, &[(1, Some("a"), "2")]);
     for _ in 0..3 {
@@ -288,7 +284,7 @@ async fn compaction_and_fetch_handle_gap_of_billions_of_offsets() {
     for _ in 0..2 {
         advance_and_compact(&broker, 1).await;
         let retained = [keyed_record(1, "b", Some("1")), keyed_record(last, "a", Some("2"))];
-        assert_eq!(read_all(&mut broker.client, "t").await, retained);
+        assert_eq!(broker.client.read_all("t").await, retained);
         broker.restart().await;
         advance_and_compact(&broker, DAY_MS).await;
     }
@@ -301,11 +297,11 @@ async fn empty_batch_for_a_long_gap_ends_before_the_next_record() {
     let log = partition_log_name(broker.server(), "t");
     let record = batch(NON_IDEMPOTENT, &[(1, Some("a"), "1")]);
     append(broker.server(), Append { count: (1 << 31) - 1, ..Append::new(&log, &record) }).await;
-    produce_keyed(&mut broker.client, "t", &[("a", Some("2")), ("b", Some("2"))]).await;
+    broker.client.produce_keyed("t", &[("a", Some("2")), ("b", Some("2"))]).await;
 
     advance_and_compact(&broker, 1).await;
 
-    let (_, _, records) = broker.client.fetch("t", 0).await;
+    let records = broker.client.fetch("t", 0).await.records;
     let offsets = |batch: &[u8]| {
         let base_offset = u64::from_be_bytes(batch[..8].try_into().unwrap());
         (
@@ -322,18 +318,24 @@ async fn unknown_codec_batch_and_later_tombstones_are_retained() {
     let mut broker = OnDiskBroker::new();
     let configs = [COMPACTED[0], COMPACTED[1], ("delete.retention.ms", "0")];
     broker.client.create_topic("t", 1, &configs).await;
-    let unknown = batch_from_body(NON_IDEMPOTENT, 2, (1, 2), 7, b"perhaps k has a value here");
+    let unknown = batch_from_body(
+        NON_IDEMPOTENT,
+        2,
+        BatchTimes { base_ms: 1, max_ms: 2 },
+        7,
+        b"perhaps k has a value here",
+    );
     let log = partition_log_name(broker.server(), "t");
-    produce_keyed(&mut broker.client, "t", &[("k", Some("1"))]).await;
+    broker.client.produce_keyed("t", &[("k", Some("1"))]).await;
     append(broker.server(), Append { count: 2, ..Append::new(&log, &unknown) }).await;
-    produce_keyed(&mut broker.client, "t", &[("k", None)]).await;
+    broker.client.produce_keyed("t", &[("k", None)]).await;
     for _ in 0..3 {
-        produce_keyed(&mut broker.client, "t", &[("other", Some("v"))]).await;
+        broker.client.produce_keyed("t", &[("other", Some("v"))]).await;
         advance_and_compact(&broker, DAY_MS).await;
-        let (_, _, records) = broker.client.fetch("t", 0).await;
+        let records = broker.client.fetch("t", 0).await.records;
         let retained: Vec<_> = iter_batches(&records).collect();
         assert!(retained.len() == 2 && retained[0][16..] == unknown[16..]);
-        let keys = decode_fetched(retained[1]).into_iter().map(|(_, (_, key, _))| key.unwrap());
+        let keys = decode_fetched(retained[1]).into_iter().map(|record| record.key.unwrap());
         assert_eq!(keys.collect::<Vec<_>>(), ["k", "other"]);
     }
 }
@@ -345,16 +347,16 @@ async fn corrupt_partition_is_skipped_and_others_are_compacted() {
         broker.client.create_topic(topic, 1, &COMPACTED).await;
         for n in 0..30 {
             let value = format!("{topic} {n} ").repeat(200);
-            produce_keyed(&mut broker.client, topic, &[("k", Some(&value))]).await;
+            broker.client.produce_keyed(topic, &[("k", Some(&value))]).await;
         }
     }
     broker.restart().await;
     broker.corrupt_byte_after(b"bad 1 bad 1");
     advance_and_compact(&broker, 1).await;
     assert_eq!(count_prefixes(broker.server()).await, (1, 1));
-    assert_eq!(read_all(&mut broker.client, "good").await.len(), 1);
-    let (error, end, _) = broker.client.fetch("bad", 29).await;
-    assert_eq!((error, end), (0, 30));
+    assert_eq!(broker.client.read_all("good").await.len(), 1);
+    let Fetched { error_code, high_watermark: end, .. } = broker.client.fetch("bad", 29).await;
+    assert_eq!((error_code, end), (0, 30));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -363,23 +365,21 @@ async fn one_clustered_broker_compacts_and_all_serve_the_result() {
         let mut brokers = ClusteredBroker::start_cluster([None; 2], true).await;
         brokers[0].client.create_topic("t", 1, &COMPACTED).await;
         for n in 0..30 {
-            produce_keyed(
-                &mut brokers[0].client,
-                "t",
-                &[(&format!("{}", n % 4), Some(&format!("{n}")))],
-            )
-            .await;
+            brokers[0]
+                .client
+                .produce_keyed("t", &[(&format!("{}", n % 4), Some(&format!("{n}")))])
+                .await;
         }
         let mut passes = 0;
         for broker in &mut brokers {
-            while read_all(&mut broker.client, "t").await.is_empty() {}
+            while broker.client.read_all("t").await.is_empty() {}
             new_compactor(&broker.server).compact_due_partitions().await.unwrap();
             passes += u32::from(!compaction_bytes_read_metric(&broker.server).ends_with(" 0"));
         }
         assert_eq!(passes, 1);
         for broker in &mut brokers {
             let retained = loop {
-                let retained = read_all(&mut broker.client, "t").await;
+                let retained = broker.client.read_all("t").await;
                 if retained.len() < 30 {
                     break retained;
                 }

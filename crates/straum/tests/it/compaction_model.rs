@@ -16,7 +16,7 @@ use straum_engine::{
 };
 use straum_protocol::batch::{base_offset, put_prefix, with_append_time};
 
-use crate::common::{DecodedRecords, compressed_batch, decode_fetched};
+use crate::common::{DecodedRecord, compressed_batch, decode_fetched};
 
 const NOW: Now = Now { time_ms: 1_000, elapsed_ms: 0 };
 
@@ -99,7 +99,7 @@ impl MemoryLog {
     }
 
     /// Returns all records from the log start offset, as a consumer sees them.
-    fn records(&self) -> DecodedRecords {
+    fn records(&self) -> Vec<DecodedRecord> {
         let mut fetched = Vec::new();
         let mut next = 0;
         while let Some(stored) = read(&self.engine, next, u64::MAX) {
@@ -111,7 +111,7 @@ impl MemoryLog {
         }
         let mut records = decode_fetched(&fetched);
         let start = self.start_offset();
-        records.retain(|(offset, _)| *offset >= start);
+        records.retain(|record| record.offset >= start);
         records
     }
 }
@@ -146,35 +146,38 @@ fn step_strategy() -> impl Strategy<Value = Step> {
     ]
 }
 
-fn build_batch(codec: i16, records: &[(u8, u16)], base_offset: u64) -> (Bytes, DecodedRecords) {
+fn build_batch(codec: i16, records: &[(u8, u16)], base_offset: u64) -> (Bytes, Vec<DecodedRecord>) {
     let record = |(offset, (key, size)): (u64, &(u8, u16))| {
         let key = (*key > 0).then(|| "k".repeat(usize::from(*key) - 1)); // One key is empty.
         let value = (*size > 0).then(|| format!("{offset} ").repeat(usize::from(*size) / 5));
         let time_ms = i64::try_from(1_000 + offset * 7 % 50).unwrap();
-        (offset, (time_ms, key, value))
+        DecodedRecord { offset, time_ms, key, value }
     };
-    let mut records: DecodedRecords = (base_offset..).zip(records).map(record).collect();
-    let parts =
-        records.iter().map(|(_, (time, key, value))| (*time, key.as_deref(), value.as_deref()));
+    let mut records: Vec<_> = (base_offset..).zip(records).map(record).collect();
+    let parts = records
+        .iter()
+        .map(|record| (record.time_ms, record.key.as_deref(), record.value.as_deref()));
     let batch = compressed_batch(codec % 5, &parts.collect::<Vec<_>>());
     if codec < 5 {
         return (batch, records);
     }
     let append_ms = 2_000 + base_offset / 30; // Some batches share a timestamp.
-    for (_, record) in &mut records {
-        record.0 = append_ms.cast_signed();
+    for record in &mut records {
+        record.time_ms = append_ms.cast_signed();
     }
     (with_append_time(&batch, append_ms).into(), records)
 }
 
 /// Returns the offsets below `end` that compaction must retain.
 fn expected_retained_offsets(
-    records: &DecodedRecords,
+    records: &[DecodedRecord],
     end: u64,
     tombstone_horizon: u64,
 ) -> BTreeSet<u64> {
     let mut last = BTreeMap::new();
-    for (offset, (_, key, value)) in records.iter().filter(|(offset, _)| *offset < end) {
+    for DecodedRecord { offset, key, value, .. } in
+        records.iter().filter(|record| record.offset < end)
+    {
         if let Some(key) = key {
             last.insert(key, (*offset, value));
         }
@@ -186,7 +189,7 @@ fn expected_retained_offsets(
 
 fn check_steps(steps: Vec<Step>) {
     let mut log = MemoryLog::new(3_000);
-    let mut appended = DecodedRecords::new();
+    let mut appended = Vec::new();
     let mut checkpoint = CleanerCheckpoint::default();
     let mut prefix_end = 0;
     let mut now_ms = 5_000;
@@ -226,9 +229,9 @@ fn check_steps(steps: Vec<Step>) {
                 let old_end = prefix_end;
                 prefix_end = rewritten_end;
                 checkpoint = checkpoint.advance(end, now_ms, RETENTION_MS);
-                let is_in_prefix = |(offset, _): &&_| *offset >= start && *offset < rewritten_end;
+                let offsets = after.iter().map(|record| record.offset);
                 let actual: BTreeSet<_> =
-                    after.iter().filter(is_in_prefix).map(|record| record.0).collect();
+                    offsets.filter(|offset| (start..rewritten_end).contains(offset)).collect();
                 let mut expected = expected_retained_offsets(&before, end, tombstone_horizon);
                 expected.retain(|offset| *offset >= start);
                 let difference: Vec<_> = actual.symmetric_difference(&expected).copied().collect();
@@ -244,11 +247,13 @@ fn check_steps(steps: Vec<Step>) {
 
 /// Checks that a consumer reading from the start sees the latest value of every key, and that no
 /// record was altered.
-fn check_records(log: &MemoryLog, appended: &DecodedRecords) {
+fn check_records(log: &MemoryLog, appended: &[DecodedRecord]) {
     let start = log.start_offset();
-    let values = |records: &DecodedRecords| {
+    let values = |records: &[DecodedRecord]| {
         let mut values = BTreeMap::new();
-        for (offset, (_, key, value)) in records.iter().filter(|(offset, _)| *offset >= start) {
+        for DecodedRecord { offset, key, value, .. } in
+            records.iter().filter(|record| record.offset >= start)
+        {
             if let Some(key) = key {
                 values.insert(key.clone(), value.clone().map(|value| (*offset, value)));
             }
@@ -259,7 +264,7 @@ fn check_records(log: &MemoryLog, appended: &DecodedRecords) {
     let records = log.records();
     assert_eq!(values(&records), values(appended));
     for record in &records {
-        assert_eq!(*record, appended[usize::try_from(record.0).unwrap()]);
+        assert_eq!(*record, appended[usize::try_from(record.offset).unwrap()]);
     }
 }
 

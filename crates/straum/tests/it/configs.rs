@@ -1,98 +1,20 @@
 //! Topic and broker configs. The broker accepts every config that Kafka's tools set, and those it
 //! implements behave as in Kafka.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use kafka_protocol::error::ResponseError;
-use kafka_protocol::messages::create_topics_request::{CreatableTopic, CreatableTopicConfig};
-use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
-use kafka_protocol::messages::incremental_alter_configs_request::{
-    AlterConfigsResource, AlterableConfig,
-};
+use kafka_protocol::messages::MetadataRequest;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
-use kafka_protocol::messages::{
-    CreateTopicsRequest, DescribeConfigsRequest, IncrementalAlterConfigsRequest, MetadataRequest,
-};
 use straum_broker::metadata::config_defs::CONFIG_DEFS;
 use straum_engine::system;
 use straum_protocol::batch;
 use straum_protocol::records::decompress;
 
 use crate::common::{
-    Client, NON_IDEMPOTENT, OnDiskBroker, batch, batch_from_body, encode_records, in_memory_server,
-    iter_batches, str_bytes, topic_name,
+    Client, ConfigResource, DescribedConfig, EncodedRecords, NON_IDEMPOTENT, OnDiskBroker,
+    ProducerFields, Status, batch, batch_from_body, encode_records, in_memory_server, iter_batches,
+    topic_name,
 };
-
-pub(crate) const TOPIC: i8 = 2;
-pub(crate) const BROKER: i8 = 4;
-
-/// Creates a topic with one config. Returns the error code and message.
-async fn create_topic_with_config(
-    client: &mut Client,
-    topic: &str,
-    config: (&str, &str),
-) -> (i16, String) {
-    let config = CreatableTopicConfig::default()
-        .with_name(str_bytes(config.0))
-        .with_value(Some(str_bytes(config.1)));
-    let topic = CreatableTopic::default()
-        .with_name(topic_name(topic))
-        .with_num_partitions(-1)
-        .with_replication_factor(-1)
-        .with_configs(vec![config]);
-    let request = CreateTopicsRequest::default().with_topics(vec![topic]);
-    let created = client.call(&request, 7).await.topics.remove(0);
-    (created.error_code, created.error_message.unwrap_or_default().to_string())
-}
-
-/// Returns the value and the Kafka config source of each of a resource's configs.
-pub(crate) async fn describe_configs(
-    client: &mut Client,
-    resource_type: i8,
-    name: &str,
-) -> BTreeMap<String, (String, i8)> {
-    let resource = DescribeConfigsResource::default().with_resource_type(resource_type);
-    let resource = resource.with_resource_name(str_bytes(name)).with_configuration_keys(None);
-    let request = DescribeConfigsRequest::default().with_resources(vec![resource]);
-    let described = client.call(&request, 4).await.results.remove(0);
-    assert_eq!(described.error_code, 0, "{:?}", described.error_message);
-    let value = |value: Option<_>| {
-        value
-            .map_or_else(String::new, |value: kafka_protocol::protocol::StrBytes| value.to_string())
-    };
-    let configs = described.configs.into_iter();
-    configs
-        .map(|config| (config.name.to_string(), (value(config.value), config.config_source)))
-        .collect()
-}
-
-/// Builds a request that sets a resource's config, or resets it if `value` is `None`.
-pub(crate) fn alter_config_request(
-    (resource_type, resource_name): (i8, &str),
-    config: &str,
-    value: Option<&str>,
-) -> IncrementalAlterConfigsRequest {
-    let config = AlterableConfig::default()
-        .with_name(str_bytes(config))
-        .with_config_operation(i8::from(value.is_none()))
-        .with_value(value.map(str_bytes));
-    let resource = AlterConfigsResource::default().with_resource_type(resource_type);
-    let resource = resource.with_resource_name(str_bytes(resource_name)).with_configs(vec![config]);
-    IncrementalAlterConfigsRequest::default().with_resources(vec![resource])
-}
-
-/// Sets or resets a config. Returns the error code and message.
-pub(crate) async fn alter_config(
-    client: &mut Client,
-    resource: (i8, &str),
-    config: &str,
-    value: Option<&str>,
-) -> (i16, String) {
-    let altered =
-        client.call(&alter_config_request(resource, config, value), 1).await.responses.remove(0);
-    (altered.error_code, altered.error_message.unwrap_or_default().to_string())
-}
 
 #[tokio::test]
 async fn topic_configs_mirrored_from_kafka_are_accepted_and_described() {
@@ -116,13 +38,9 @@ async fn topic_configs_mirrored_from_kafka_are_accepted_and_described() {
     let defaults = CONFIG_DEFS.iter().filter_map(|def| Some((def.topic?, def.default)));
     for (n, config) in copied.into_iter().chain(defaults).enumerate() {
         let topic = format!("t{n}");
-        assert_eq!(
-            create_topic_with_config(&mut client, &topic, config).await,
-            (0, String::new()),
-            "{config:?}"
-        );
-        let described = describe_configs(&mut client, TOPIC, &topic).await;
-        assert_eq!(described[config.0], (config.1.to_owned(), 1));
+        assert_eq!(client.try_create_topic(&topic, &[config]).await, Status::OK, "{config:?}");
+        let described = client.describe_configs(ConfigResource::Topic(&topic)).await;
+        assert_eq!(described[config.0], DescribedConfig { value: config.1.to_owned(), source: 1 });
         let is_hidden = ["diskless.enable", "internal.segment.bytes"].contains(&config.0);
         let count = described.len() - usize::from(is_hidden);
         assert_eq!(count, 37, "Kafka 4.4 describes 37 configs");
@@ -149,14 +67,14 @@ async fn invalid_config_values_are_rejected_with_allowed_range() {
         ("max.compaction.lag.ms", "0", "at least 1"),
     ];
     for (config, value, reason) in invalid {
-        let (error, message) = create_topic_with_config(&mut client, "t", (config, value)).await;
-        assert_eq!(error, ResponseError::InvalidConfig.code(), "{config}={value}");
+        let Status { error_code, message } = client.try_create_topic("t", &[(config, value)]).await;
+        assert_eq!(error_code, ResponseError::InvalidConfig.code(), "{config}={value}");
         assert!(message.contains(reason), "{message}");
     }
     client.create_topic("t", 1, &[("max.compaction.lag.ms", "5")]).await;
-    let (error, message) =
-        alter_config(&mut client, (TOPIC, "t"), "min.compaction.lag.ms", Some("6")).await;
-    assert_eq!(error, ResponseError::InvalidConfig.code());
+    let Status { error_code, message } =
+        client.set_config(ConfigResource::Topic("t"), "min.compaction.lag.ms", "6").await;
+    assert_eq!(error_code, ResponseError::InvalidConfig.code());
     assert!(message.contains("must not exceed"), "{message}");
 }
 
@@ -164,8 +82,8 @@ async fn invalid_config_values_are_rejected_with_allowed_range() {
 fn compressed_batch(codec: i16) -> (Bytes, Vec<u8>) {
     let values: Vec<_> = (0..2_000).map(|n| format!("value {n} of {}", n % 7)).collect();
     let records: Vec<_> = values.iter().map(|value| (5, Some("k"), value.as_str())).collect();
-    let (times, body) = encode_records(&records);
-    let producer = (7, 0, 0);
+    let EncodedRecords { times, body } = encode_records(&records);
+    let producer = ProducerFields::first_epoch(7, 0);
     let plain = batch_from_body(producer, records.len(), times, 0, &body);
     let codecs = ["uncompressed", "gzip", "snappy", "lz4", "zstd"];
     let codec = straum_protocol::compression::Codec::from_config(
@@ -199,7 +117,7 @@ async fn batches_are_recompressed_to_topic_compression_type() {
                     "retries are deduplicated"
                 );
             }
-            let (_, _, stored) = client.fetch(&topic, 0).await;
+            let stored = client.fetch(&topic, 0).await.records;
             let header = batch::validate(&stored).unwrap();
             assert_eq!(header.compression, if codec_id < 0 { producer_codec } else { codec_id });
             assert_eq!(decompress(&header, &stored).unwrap(), records);
@@ -209,9 +127,9 @@ async fn batches_are_recompressed_to_topic_compression_type() {
         }
     }
     // The compression type can be changed later.
-    alter_config(&mut client, (TOPIC, "zstd-0"), "compression.type", None).await;
+    client.reset_config(ConfigResource::Topic("zstd-0"), "compression.type").await;
     client.produce("zstd-0", batch(NON_IDEMPOTENT, &[(5, None, "v")])).await;
-    let (_, _, records) = client.fetch("zstd-0", 2_000).await;
+    let records = client.fetch("zstd-0", 2_000).await.records;
     assert_eq!(batch::validate(&records).unwrap().compression, 0);
 }
 
@@ -301,10 +219,13 @@ async fn dynamic_broker_configs_are_inherited_by_topics_and_survive_restart() {
     let client = &mut broker.client;
     client.produce("logs", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
     client.create_topic("own", 1, &[("retention.ms", "5")]).await;
-    let week = ("604800000".to_owned(), 5);
-    assert_eq!(describe_configs(client, TOPIC, "logs").await["retention.ms"], week);
-    assert_eq!(describe_configs(client, BROKER, "1").await["log.retention.ms"], week);
-    assert!(describe_configs(client, BROKER, "").await.is_empty());
+    let week = DescribedConfig { value: "604800000".to_owned(), source: 5 };
+    assert_eq!(client.describe_configs(ConfigResource::Topic("logs")).await["retention.ms"], week);
+    assert_eq!(
+        client.describe_configs(ConfigResource::Broker("1")).await["log.retention.ms"],
+        week
+    );
+    assert!(client.describe_configs(ConfigResource::Cluster).await.is_empty());
 
     let overrides = [
         ("", "log.retention.ms", "7000"),
@@ -313,38 +234,42 @@ async fn dynamic_broker_configs_are_inherited_by_topics_and_survive_restart() {
     ];
     for (broker_id, config, value) in overrides {
         assert_eq!(
-            alter_config(client, (BROKER, broker_id), config, Some(value)).await,
-            (0, String::new())
+            client.set_config(ConfigResource::Broker(broker_id), config, value).await,
+            Status::OK
         );
     }
     for _ in 0..2 {
         let client = &mut broker.client;
         assert_eq!(
-            describe_configs(client, TOPIC, "logs").await["retention.ms"],
-            ("7000".into(), 3)
+            client.describe_configs(ConfigResource::Topic("logs")).await["retention.ms"],
+            DescribedConfig { value: "7000".into(), source: 3 }
         );
-        assert_eq!(describe_configs(client, TOPIC, "own").await["retention.ms"], ("5".into(), 1));
-        assert_eq!(describe_configs(client, BROKER, "1").await["num.partitions"], ("3".into(), 2));
-        assert_eq!(describe_configs(client, BROKER, "").await.len(), 3);
+        assert_eq!(
+            client.describe_configs(ConfigResource::Topic("own")).await["retention.ms"],
+            DescribedConfig { value: "5".into(), source: 1 }
+        );
+        assert_eq!(
+            client.describe_configs(ConfigResource::Broker("1")).await["num.partitions"],
+            DescribedConfig { value: "3".into(), source: 2 }
+        );
+        assert_eq!(client.describe_configs(ConfigResource::Cluster).await.len(), 3);
         client.produce("logs", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
-        let (_, _, records) = client.fetch("logs", 1).await;
+        let records = client.fetch("logs", 1).await.records;
         let last = iter_batches(&records).last().unwrap();
         assert_eq!(batch::validate(last).unwrap().compression, 4);
         broker.restart().await;
     }
     let client = &mut broker.client;
-    assert_eq!(create_topic_with_config(client, "new", ("preallocate", "false")).await.0, 0);
-    let topic = MetadataRequestTopic::default().with_name(Some(topic_name("new")));
-    let request = MetadataRequest::default().with_topics(Some(vec![topic]));
-    assert_eq!(client.call(&request, 9).await.topics[0].partitions.len(), 3);
-    alter_config(client, (BROKER, ""), "log.retention.ms", None).await;
-    assert_eq!(describe_configs(client, TOPIC, "logs").await["retention.ms"], week);
+    assert_eq!(client.try_create_topic("new", &[("preallocate", "false")]).await.error_code, 0);
+    assert_eq!(client.at_version(9).metadata("new", true).await.topics[0].partitions.len(), 3);
+    client.reset_config(ConfigResource::Cluster, "log.retention.ms").await;
+    assert_eq!(client.describe_configs(ConfigResource::Topic("logs")).await["retention.ms"], week);
 }
 
 #[tokio::test]
 async fn broker_describes_configs_that_connectors_need() {
     let mut client = Client::new(&in_memory_server());
-    let described = describe_configs(&mut client, BROKER, "1").await;
+    let described = client.describe_configs(ConfigResource::Broker("1")).await;
     let expected = [
         ("advertised.listeners", "PLAINTEXT://broker.example:9092"),
         ("auto.create.topics.enable", "true"),
@@ -358,7 +283,7 @@ async fn broker_describes_configs_that_connectors_need() {
         ("offsets.topic.replication.factor", "1"),
     ];
     for (config, value) in expected {
-        assert_eq!(described[config].0, value, "{config}");
+        assert_eq!(described[config].value, value, "{config}");
     }
     let invalid = [
         ("1", "offsets.topic.replication.factor", "3"),
@@ -367,7 +292,7 @@ async fn broker_describes_configs_that_connectors_need() {
     ];
     for (broker_id, config, value) in invalid {
         assert_ne!(
-            alter_config(&mut client, (BROKER, broker_id), config, Some(value)).await.0,
+            client.set_config(ConfigResource::Broker(broker_id), config, value).await.error_code,
             0,
             "{config}"
         );
@@ -402,5 +327,5 @@ async fn batch_may_exceed_journal_segment_size() {
         assert_eq!(broker.client.produce("t", large.clone()).await.base_offset, offset);
     }
     broker.restart().await;
-    assert_eq!(broker.client.fetch("t", 2).await.2[16..], large[16..]);
+    assert_eq!(broker.client.fetch("t", 2).await.records[16..], large[16..]);
 }

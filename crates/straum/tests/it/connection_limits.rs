@@ -5,15 +5,13 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use kafka_protocol::messages::ApiVersionsRequest;
 use straum_broker::api::server::ServerState;
 use straum_broker::metadata::security_protocol::SecurityProtocol;
 use straum_broker::net::listener::{ListenerConfig, accept_connections};
 use tokio::net::{TcpListener, TcpSocket};
 
-use crate::common::{Client, in_memory_server};
-use crate::quotas::{alter_request, produce};
-use crate::simulated::requests::{BROKER, set_config};
+use crate::common::{Client, ConfigResource, in_memory_server};
+use crate::quotas::produce;
 
 /// Connects from 127.0.0.`host`.
 async fn connect(address: SocketAddr, host: u8) -> Client {
@@ -22,16 +20,12 @@ async fn connect(address: SocketAddr, host: u8) -> Client {
     Client::from_stream(socket.connect(address).await.unwrap())
 }
 
-async fn is_served(client: &mut Client) -> bool {
-    client.try_call(&ApiVersionsRequest::default(), 3).await.is_some()
-}
-
 /// Connects from a host until it is rejected, and returns the connections that are served.
 async fn fill(address: SocketAddr, host: u8) -> Vec<Client> {
     let mut clients = Vec::new();
     loop {
         let mut client = connect(address, host).await;
-        if !is_served(&mut client).await {
+        if !client.is_served().await {
             return clients;
         }
         clients.push(client);
@@ -59,7 +53,7 @@ async fn one_host_can_use_all_connections_until_another_needs_some() {
     assert_eq!(first.len(), 100);
     let second = fill(address, 3).await;
     assert_eq!(second.len(), 33);
-    assert!(is_served(&mut first[66]).await && !is_served(&mut first[67]).await);
+    assert!(first[66].is_served().await && !first[67].is_served().await);
     assert!(has_rejected(&server, "displaced", 33) && has_rejected(&server, "max.connections", 2));
 }
 
@@ -72,8 +66,8 @@ async fn per_ip_limit_and_overrides_can_be_set_at_runtime() {
         ("max.connections.per.ip.overrides", "127.0.0.3:5, [::ffff:127.0.0.4]:0", true),
         ("max.connections.per.ip.overrides", "localhost:5", false),
     ] {
-        let altered = Client::new(&server).call(&set_config((BROKER, ""), config, value), 1).await;
-        assert_eq!(altered.responses[0].error_code == 0, is_valid, "{value}");
+        let altered = Client::new(&server).set_config(ConfigResource::Cluster, config, value).await;
+        assert_eq!(altered.error_code == 0, is_valid, "{value}");
     }
     let accepted = [fill(address, 2).await, fill(address, 3).await, fill(address, 4).await];
     assert_eq!(accepted.each_ref().map(Vec::len), [3, 5, 0]);
@@ -84,8 +78,8 @@ async fn per_ip_limit_and_overrides_can_be_set_at_runtime() {
 async fn muted_connection_counts_toward_its_limit_after_it_is_closed() {
     let (server, address) = listen().await;
     let mut admin = Client::new(&server);
-    admin.call(&set_config((BROKER, ""), "max.connections.per.ip", "1"), 1).await;
-    admin.call(&alter_request(&[("user", None)], &[("producer_byte_rate", Some(1.0))]), 1).await;
+    admin.set_config(ConfigResource::Cluster, "max.connections.per.ip", "1").await;
+    admin.alter_quotas(&[("user", None)], &[("producer_byte_rate", Some(1.0))]).await;
     let mut producer = connect(address, 2).await;
     assert!(producer.call(&produce(1_000), 9).await.throttle_time_ms > 0);
     producer.close().await;
@@ -106,7 +100,7 @@ async fn one_host_cannot_take_all_unauthenticated_slots() {
     let protocol = SecurityProtocol::SaslPlaintext;
     let listener = ListenerConfig { protocol, ..ListenerConfig::default() };
     tokio::spawn(accept_connections(Arc::clone(&server), socket, listener));
-    assert!(is_served(&mut other).await);
-    assert!(!is_served(&mut silent[9]).await && has_rejected(&server, "displaced", 1));
-    assert!(is_served(&mut silent[29]).await, "the others wait for a slot");
+    assert!(other.is_served().await);
+    assert!(!silent[9].is_served().await && has_rejected(&server, "displaced", 1));
+    assert!(silent[29].is_served().await, "the others wait for a slot");
 }

@@ -28,15 +28,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, timeout};
 
-use crate::authentication::{alter_credentials_request, create_alice};
-use crate::authorization::{ADMIN, ALICE, allow, topic_resource};
+use crate::authentication::create_alice;
 use crate::common::{
-    Client, NON_IDEMPOTENT, batch, batch_from_body, group_id, in_memory_server,
-    offset_commit_request, server_with_super_user, str_bytes, topic_name,
+    ADMIN, ALICE, BatchTimes, Client, NON_IDEMPOTENT, TxnProducer, alter_credentials_request,
+    batch, batch_from_body, consumer_heartbeat_request, group_id, in_memory_server,
+    offset_commit_request, server_with_super_user, str_bytes, topic_resource,
 };
 use crate::memory_budget::wait_until;
 use crate::tls::CertificateAuthority;
-use crate::transactions::TxnProducer;
 
 /// Serves the console of a broker whose client listener uses `protocol`.
 async fn serve_console(
@@ -76,12 +75,7 @@ impl Sampler {
 
 /// Joins group `g` as the consumer of all of topic `t`.
 async fn join_group(client: &mut Client) {
-    let join = ConsumerGroupHeartbeatRequest::default()
-        .with_group_id(group_id("g"))
-        .with_member_id(str_bytes("m"))
-        .with_rebalance_timeout_ms(1_000)
-        .with_subscribed_topic_names(Some(vec![topic_name("t")]))
-        .with_topic_partitions(Some(Vec::new()));
+    let join = consumer_heartbeat_request("g", "m", 0).with_rebalance_timeout_ms(1_000);
     assert_eq!(client.call(&join, 1).await.error_code, 0);
 }
 
@@ -346,7 +340,7 @@ async fn sasl_listener_requires_sign_in_and_acls_apply() {
     for name in ["hers", "secret"] {
         admin.create_topic(name, 1, &[]).await;
     }
-    allow(&mut admin, ALICE, Operation::Read, topic_resource("hers")).await;
+    admin.allow(ALICE, Operation::Read, topic_resource("hers")).await;
     let mut tab = BrowserTab::open_with_protocol(&server, SaslPlaintext).await;
     let no_params = json!({});
     assert_eq!(tab.try_call("topics", &no_params).await.0, 401);
@@ -403,7 +397,9 @@ async fn excess_headers_are_counted_not_shown() {
     let server = in_memory_server();
     let mut body = Vec::new();
     put_record(0, 0, &encode_content(None, None, &vec![(&b""[..], None); 50_000]), &mut body);
-    Client::new(&server).produce("t", batch_from_body(NON_IDEMPOTENT, 1, (1, 1), 0, &body)).await;
+    Client::new(&server)
+        .produce("t", batch_from_body(NON_IDEMPOTENT, 1, BatchTimes::at(1), 0, &body))
+        .await;
     let found = BrowserTab::open(&server).await.search(json!({ "topic": "t" })).await;
     let message = &found["messages"][0];
     assert_eq!(message["headers"].as_array().unwrap().len(), 100);
@@ -560,7 +556,7 @@ async fn lag_of_open_transaction_or_of_markers_is_not_a_stuck_consumer() {
     client.create_topic("t", 1, &[]).await;
     let mut producer = TxnProducer::new(&mut client, "w", 2).await;
     assert_eq!(producer.produce_record(&mut client, "t", "v").await, 0);
-    client.call(&offset_commit_request("g", 0), 8).await;
+    client.commit_offset("g", 0).await;
     join_group(&mut client).await;
     let tab = BrowserTab::open(&server).await;
     let cause =

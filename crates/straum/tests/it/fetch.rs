@@ -11,19 +11,18 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::common::{
-    Client, NON_IDEMPOTENT, batch, fetch_request, in_memory_server, iter_batches, produce_request,
-    topic_name,
+    Client, ConfigResource, NON_IDEMPOTENT, batch, fetch_request, in_memory_server, iter_batches,
+    produce_request, topic_name,
 };
-use crate::simulated::requests::{BROKER, set_config};
 use crate::write_path::run_in_every_mode;
 
 /// The last version with topic names.
 const VERSION: i16 = 12;
 
 async fn append(client: &mut Client, topic: &str, partition: i32, value: &str) {
-    let request =
-        produce_request(topic, vec![(partition, batch(NON_IDEMPOTENT, &[(1, None, value)]))]);
-    assert_eq!(client.call(&request, 9).await.responses[0].partition_responses[0].error_code, 0);
+    let batches = vec![(partition, batch(NON_IDEMPOTENT, &[(1, None, value)]))];
+    let produced = client.produce_batches(topic, batches).await;
+    assert_eq!(produced.responses[0].partition_responses[0].error_code, 0);
 }
 
 fn incremental(id: i32, epoch: i32) -> FetchRequest {
@@ -271,8 +270,8 @@ async fn broker_limits_the_size_of_a_response() {
     for _ in 0..3 {
         append(&mut client, "t", 0, &"x".repeat(1_000)).await;
     }
-    client.call(&set_config((BROKER, ""), "fetch.max.bytes", "2500"), 1).await;
-    assert_eq!(iter_batches(&client.fetch("t", 0).await.2).count(), 2);
+    client.set_config(ConfigResource::Cluster, "fetch.max.bytes", "2500").await;
+    assert_eq!(iter_batches(&client.fetch("t", 0).await.records).count(), 2);
 }
 
 #[tokio::test]

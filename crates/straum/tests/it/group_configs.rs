@@ -4,50 +4,35 @@ use kafka_protocol::error::ResponseError::{
     GroupAuthorizationFailed, GroupMaxSizeReached, InvalidConfig, InvalidRequest,
     InvalidSessionTimeout, OffsetMetadataTooLarge,
 };
-use kafka_protocol::messages::alter_configs_request::{AlterConfigsResource, AlterableConfig};
-use kafka_protocol::messages::{AlterConfigsRequest, DeleteGroupsRequest};
+use kafka_protocol::messages::DeleteGroupsRequest;
 use straum_broker::metadata::group_configs::OffsetReset;
 
 use crate::common::{
-    Client, OnDiskBroker, group_id, in_memory_server, offset_commit_request,
-    server_with_super_user, str_bytes,
+    Client, ConfigResource, DescribedConfig, OnDiskBroker, alter_config_request,
+    consumer_heartbeat_request, consumer_join_request, group_id, in_memory_server,
+    offset_commit_request, server_with_super_user, str_bytes,
 };
-use crate::configs::{BROKER, TOPIC, alter_config, alter_config_request, describe_configs};
-use crate::group_scenarios::{consumer_heartbeat_request, join_request};
 
-const GROUP: (i8, &str) = (32, "g");
+const GROUP: ConfigResource<'_> = ConfigResource::Group("g");
 const SESSION: &str = "consumer.session.timeout.ms";
 const INTERVAL: &str = "consumer.heartbeat.interval.ms";
-
-async fn set(client: &mut Client, resource: (i8, &str), name: &str, value: &str) -> i16 {
-    alter_config(client, resource, name, Some(value)).await.0
-}
-
-/// Sends `AlterConfigs`. Returns the error code.
-async fn replace(
-    client: &mut Client,
-    resource: (i8, &str),
-    configs: &[(&str, Option<&str>)],
-) -> i16 {
-    let configs = configs.iter().map(|(name, value)| {
-        AlterableConfig::default().with_name(str_bytes(name)).with_value(value.map(str_bytes))
-    });
-    let resource = AlterConfigsResource::default()
-        .with_resource_type(resource.0)
-        .with_resource_name(str_bytes(resource.1))
-        .with_configs(configs.collect());
-    let request = AlterConfigsRequest::default().with_resources(vec![resource]);
-    client.call(&request, 2).await.responses[0].error_code
-}
 
 #[tokio::test]
 async fn replacing_the_configs_of_one_broker_keeps_those_of_the_cluster() {
     let client = &mut Client::new(&in_memory_server());
     let name = "log.cleaner.min.compaction.lag.ms";
-    assert_eq!(set(client, (BROKER, ""), name, "9").await, 0);
+    assert_eq!(client.set_config(ConfigResource::Cluster, name, "9").await.error_code, 0);
     for (broker, code, expected) in [("1", InvalidRequest.code(), "9"), ("", 0, "0")] {
-        assert_eq!(replace(client, (BROKER, broker), &[("num.partitions", Some("2"))]).await, code);
-        assert_eq!(describe_configs(client, BROKER, "1").await[name].0, expected);
+        assert_eq!(
+            client
+                .replace_configs(ConfigResource::Broker(broker), &[("num.partitions", Some("2"))])
+                .await,
+            code
+        );
+        assert_eq!(
+            client.describe_configs(ConfigResource::Broker("1")).await[name].value,
+            expected
+        );
     }
 }
 
@@ -55,23 +40,22 @@ async fn replacing_the_configs_of_one_broker_keeps_those_of_the_cluster() {
 async fn group_configs_precede_and_outlive_group_and_survive_restart() {
     let mut broker = OnDiskBroker::new();
     let client = &mut broker.client;
-    assert_eq!(set(client, GROUP, INTERVAL, "7000").await, 0);
-    let joined = client.call(&consumer_heartbeat_request("g", "m", 0), 1).await;
-    let other = client.call(&consumer_heartbeat_request("other", "m", 0), 1).await;
+    assert_eq!(client.set_config(GROUP, INTERVAL, "7000").await.error_code, 0);
+    let joined = client.try_consumer_heartbeat("g", "m", 0).await;
+    let other = client.try_consumer_heartbeat("other", "m", 0).await;
     assert_eq!((joined.heartbeat_interval_ms, other.heartbeat_interval_ms), (7_000, 5_000));
-    client.call(&consumer_heartbeat_request("g", "m", -1), 1).await;
-    let delete = DeleteGroupsRequest::default().with_groups_names(vec![group_id("g")]);
-    assert_eq!(client.call(&delete, 2).await.results[0].error_code, 0);
+    client.try_consumer_heartbeat("g", "m", -1).await;
+    assert_eq!(client.delete_group("g").await, 0);
 
     broker.restart().await;
-    let described = describe_configs(&mut broker.client, GROUP.0, GROUP.1).await;
+    let described = broker.client.describe_configs(GROUP).await;
     assert_eq!(described.len(), 21);
-    assert_eq!(described[INTERVAL], ("7000".into(), 8));
-    assert_eq!(described[SESSION], ("45000".into(), 5));
+    assert_eq!(described[INTERVAL], DescribedConfig { value: "7000".into(), source: 8 });
+    assert_eq!(described[SESSION], DescribedConfig { value: "45000".into(), source: 5 });
     let image = broker.server().broker.image();
     assert!(image.groups_with_configs().eq(["g"]));
 
-    assert_eq!(replace(&mut broker.client, GROUP, &[]).await, 0);
+    assert_eq!(broker.client.replace_configs(GROUP, &[]).await, 0);
     let emptied = broker.server().broker.image();
     assert_eq!(emptied.groups_with_configs().count(), 0);
     assert!(emptied.memory_bytes() < image.memory_bytes());
@@ -91,17 +75,21 @@ async fn group_configs_are_validated_against_broker_bounds() {
         (GROUP, "share.auto.offset.reset", "by_duration:P1H", invalid),
         (GROUP, "consumer.assignor.offload.enable", "false", 0),
         (GROUP, "streams.num.standby.replicas", "1", 0),
-        ((GROUP.0, ""), SESSION, "50000", InvalidRequest.code()),
-        ((BROKER, ""), "group.consumer.session.timeout.ms", "5000", invalid),
-        ((BROKER, ""), "group.consumer.min.session.timeout.ms", "1000", 0),
+        (ConfigResource::Group(""), SESSION, "50000", InvalidRequest.code()),
+        (ConfigResource::Cluster, "group.consumer.session.timeout.ms", "5000", invalid),
+        (ConfigResource::Cluster, "group.consumer.min.session.timeout.ms", "1000", 0),
         (GROUP, SESSION, "5000", invalid),
         (GROUP, SESSION, "6000", 0),
-        ((BROKER, ""), "group.consumer.min.session.timeout.ms", "9000", 0),
+        (ConfigResource::Cluster, "group.consumer.min.session.timeout.ms", "9000", 0),
     ] {
-        assert_eq!(set(client, resource, name, value).await, expected, "{name}={value}");
+        assert_eq!(
+            client.set_config(resource, name, value).await.error_code,
+            expected,
+            "{name}={value}"
+        );
     }
     assert_eq!(server.broker.image().group_settings("g").session_timeout_ms, 9_000);
-    assert_eq!(alter_config(client, GROUP, "unknown", None).await.0, 0);
+    assert_eq!(client.reset_config(GROUP, "unknown").await.error_code, 0);
 }
 
 #[tokio::test]
@@ -121,32 +109,41 @@ async fn share_configs_are_validated_and_follow_broker_defaults() {
         (GROUP, "errors.deadletterqueue.topic.name", "__dlq", invalid),
         (GROUP, "errors.deadletterqueue.topic.name", &"q".repeat(250), invalid),
         (GROUP, "errors.deadletterqueue.topic.name", "dlq.g", 0),
-        ((BROKER, ""), "group.share.session.timeout.ms", "5000", invalid),
+        (ConfigResource::Cluster, "group.share.session.timeout.ms", "5000", invalid),
     ] {
-        assert_eq!(set(client, resource, name, value).await, expected, "{name}={value}");
+        assert_eq!(
+            client.set_config(resource, name, value).await.error_code,
+            expected,
+            "{name}={value}"
+        );
     }
     let before = settings();
     assert_eq!(before.offset_reset, OffsetReset::ByDuration { ms: 93_784_500 });
     assert_eq!(before.dead_letter_topic.as_deref(), Some("dlq.g"));
     assert_eq!((before.lock_duration_ms, before.delivery_limit), (1_000, 5));
 
-    set(client, (BROKER, ""), "group.share.min.record.lock.duration.ms", "2000").await;
-    set(client, (BROKER, ""), "group.share.delivery.count.limit", "3").await;
+    client
+        .set_config(ConfigResource::Cluster, "group.share.min.record.lock.duration.ms", "2000")
+        .await;
+    client.set_config(ConfigResource::Cluster, "group.share.delivery.count.limit", "3").await;
     assert_eq!((settings().lock_duration_ms, settings().delivery_limit), (2_000, 3));
 }
 
 #[tokio::test]
 async fn group_configs_need_authorization() {
     let client = &mut Client::new(&server_with_super_user("User:admin", true));
-    assert_eq!(set(client, GROUP, SESSION, "50000").await, GroupAuthorizationFailed.code());
+    assert_eq!(
+        client.set_config(GROUP, SESSION, "50000").await.error_code,
+        GroupAuthorizationFailed.code()
+    );
 }
 
 #[tokio::test]
 async fn changed_session_timeout_applies_from_next_heartbeat() {
     let client = &mut Client::new(&in_memory_server());
-    let epoch = client.call(&consumer_heartbeat_request("g", "m", 0), 1).await.member_epoch;
-    set(client, (BROKER, ""), "group.consumer.heartbeat.interval.ms", "1").await;
-    set(client, (BROKER, ""), "group.consumer.session.timeout.ms", "2").await;
+    let epoch = client.try_consumer_heartbeat("g", "m", 0).await.member_epoch;
+    client.set_config(ConfigResource::Cluster, "group.consumer.heartbeat.interval.ms", "1").await;
+    client.set_config(ConfigResource::Cluster, "group.consumer.session.timeout.ms", "2").await;
     let plain = consumer_heartbeat_request("g", "m", epoch).with_subscribed_topic_names(None);
     assert_eq!(client.call(&plain, 1).await.heartbeat_interval_ms, 1);
     let delete = DeleteGroupsRequest::default().with_groups_names(vec![group_id("g")]);
@@ -170,7 +167,7 @@ async fn broker_configs_limit_sessions_members_and_offset_metadata() {
         ("group.consumer.max.size", "2"),
         ("offset.metadata.max.bytes", "2"),
     ] {
-        assert_eq!(set(client, (BROKER, ""), name, value).await, 0);
+        assert_eq!(client.set_config(ConfigResource::Cluster, name, value).await.error_code, 0);
     }
     for (metadata, expected) in [("éé", 0), ("abc", OffsetMetadataTooLarge.code())] {
         let mut commit = offset_commit_request("g", 1);
@@ -180,7 +177,7 @@ async fn broker_configs_limit_sessions_members_and_offset_metadata() {
     let full = GroupMaxSizeReached.code();
     for (ms, expected) in [(6_000, InvalidSessionTimeout.code()), (2_000_000, 0), (2_000_000, full)]
     {
-        let join = join_request(b"").with_session_timeout_ms(ms);
+        let join = consumer_join_request(b"").with_session_timeout_ms(ms);
         assert_eq!(client.call(&join, 1).await.error_code, expected);
     }
     for (member, expected) in [("a", 0), ("b", 0), ("c", full), ("a", 0)] {
@@ -193,7 +190,7 @@ async fn broker_configs_limit_sessions_members_and_offset_metadata() {
 async fn null_values_and_duplicates_are_rejected() {
     let client = &mut Client::new(&in_memory_server());
     client.create_topic("t", 1, &[("cleanup.policy", "compact")]).await;
-    let topic = (TOPIC, "t");
+    let topic = ConfigResource::Topic("t");
     let name = "cleanup.policy";
     let mut requests = [0, 2, 3]
         .map(|operation| {
@@ -212,9 +209,9 @@ async fn null_values_and_duplicates_are_rejected() {
         assert!(responses.iter().all(|it| it.error_code == InvalidRequest.code()), "{request:?}");
     }
     for configs in [&[(name, None)][..], &[(name, Some("delete")); 2]] {
-        assert_eq!(replace(client, topic, configs).await, InvalidRequest.code());
+        assert_eq!(client.replace_configs(topic, configs).await, InvalidRequest.code());
     }
-    assert_eq!(describe_configs(client, TOPIC, "t").await[name].0, "compact");
+    assert_eq!(client.describe_configs(ConfigResource::Topic("t")).await[name].value, "compact");
 }
 
 #[tokio::test]
@@ -223,5 +220,5 @@ async fn long_config_value_is_described_whole() {
     let name = "leader.replication.throttled.replicas";
     let replicas = ["0:1"; 1_000].join(",");
     client.create_topic("t", 1, &[(name, &replicas)]).await;
-    assert_eq!(describe_configs(client, TOPIC, "t").await[name].0, replicas);
+    assert_eq!(client.describe_configs(ConfigResource::Topic("t")).await[name].value, replicas);
 }

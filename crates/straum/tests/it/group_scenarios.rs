@@ -1,7 +1,7 @@
 //! Consumer group scenarios at the protocol level. The `groups` module simulates groups with many
 //! members.
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use kafka_protocol::error::ResponseError::{self, *};
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_protocol::messages::leave_group_request::MemberIdentity;
@@ -12,127 +12,22 @@ use kafka_protocol::messages::offset_delete_request::{
     OffsetDeleteRequestPartition, OffsetDeleteRequestTopic,
 };
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
-use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
 use kafka_protocol::messages::{
     ConsumerGroupDescribeRequest, ConsumerGroupHeartbeatRequest, ConsumerProtocolSubscription,
     DeleteGroupsRequest, DescribeGroupsRequest, FindCoordinatorRequest, HeartbeatRequest,
-    JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, ListGroupsRequest, OffsetCommitRequest,
-    OffsetDeleteRequest, OffsetFetchRequest, SyncGroupRequest, TopicName,
+    JoinGroupResponse, LeaveGroupRequest, OffsetCommitRequest, OffsetDeleteRequest,
+    OffsetFetchRequest, SyncGroupRequest, TopicName,
 };
-use kafka_protocol::protocol::{Encodable, StrBytes};
+use kafka_protocol::protocol::Encodable;
 use straum_broker::broker::offset_expiry::ExpirySweep;
 
 use crate::common::{
-    Client, OnDiskBroker, group_id, in_memory_server, offset_commit_request, str_bytes, topic_name,
+    Client, CommittedOffset, OnDiskBroker, consumer_heartbeat_request, consumer_join_request,
+    group_id, in_memory_server, offset_commit_request, str_bytes, topic_name,
 };
-
-/// Builds a request for a new member to join group `g` with the given subscription.
-pub(crate) fn join_request(subscription: &'static [u8]) -> JoinGroupRequest {
-    let protocol = JoinGroupRequestProtocol::default().with_name(str_bytes("range"));
-    JoinGroupRequest::default()
-        .with_group_id(group_id("g"))
-        .with_session_timeout_ms(6_000)
-        .with_protocol_type(str_bytes("consumer"))
-        .with_protocols(vec![protocol.with_metadata(Bytes::from_static(subscription))])
-}
-
-/// Joins group `g` with the `range` protocol. On `MEMBER_ID_REQUIRED`, retries with the assigned
-/// member id.
-async fn join_group(
-    client: &mut Client,
-    member: &str,
-    instance: Option<&str>,
-) -> JoinGroupResponse {
-    let request = join_request(b"?")
-        .with_rebalance_timeout_ms(6_000)
-        .with_member_id(str_bytes(member))
-        .with_group_instance_id(instance.map(str_bytes));
-    let joined = client.call(&request, 9).await;
-    if joined.error_code != MemberIdRequired.code() {
-        return joined;
-    }
-    client.call(&request.with_member_id(joined.member_id), 9).await
-}
-
-async fn sync_group(
-    client: &mut Client,
-    joined: &JoinGroupResponse,
-    assignment: &'static [u8],
-) -> Bytes {
-    let assigned = SyncGroupRequestAssignment::default().with_member_id(joined.member_id.clone());
-    let request = SyncGroupRequest::default()
-        .with_group_id(group_id("g"))
-        .with_generation_id(joined.generation_id)
-        .with_member_id(joined.member_id.clone())
-        .with_assignments(vec![assigned.with_assignment(Bytes::from_static(assignment))]);
-    let synced = client.call(&request, 5).await;
-    assert_eq!(synced.error_code, 0);
-    synced.assignment
-}
-
-async fn heartbeat(client: &mut Client, joined: &JoinGroupResponse, instance: Option<&str>) -> i16 {
-    let request = HeartbeatRequest::default()
-        .with_group_id(group_id("g"))
-        .with_generation_id(joined.generation_id)
-        .with_member_id(joined.member_id.clone())
-        .with_group_instance_id(instance.map(str_bytes));
-    client.call(&request, 4).await.error_code
-}
-
-/// Removes a member by member id or instance id. Returns the error code.
-async fn leave_group(client: &mut Client, member: MemberIdentity) -> i16 {
-    let request = LeaveGroupRequest::default().with_group_id(group_id("g"));
-    client.call(&request.with_members(vec![member]), 5).await.members[0].error_code
-}
 
 fn member_identity(joined: &JoinGroupResponse) -> MemberIdentity {
     MemberIdentity::default().with_member_id(joined.member_id.clone())
-}
-
-/// Deletes the committed offset of partition 0 of topic `t`. Returns the error code.
-async fn delete_offset(client: &mut Client) -> i16 {
-    let partition = OffsetDeleteRequestPartition::default();
-    let topic = OffsetDeleteRequestTopic::default().with_name(topic_name("t"));
-    let request = OffsetDeleteRequest::default().with_group_id(group_id("g"));
-    let request = request.with_topics(vec![topic.with_partitions(vec![partition])]);
-    client.call(&request, 0).await.topics[0].partitions[0].error_code
-}
-
-/// Commits an offset for partition 0 of topic `t`, as a member or from outside the group. Returns
-/// the error code.
-async fn commit_offset(
-    client: &mut Client,
-    committer: Option<&JoinGroupResponse>,
-    offset: i64,
-) -> i16 {
-    let partition = OffsetCommitRequestPartition::default()
-        .with_committed_offset(offset)
-        .with_committed_leader_epoch(0)
-        .with_committed_metadata(Some(str_bytes("metadata")));
-    let topic = OffsetCommitRequestTopic::default().with_name(topic_name("t"));
-    let request = OffsetCommitRequest::default()
-        .with_group_id(group_id("g"))
-        .with_member_id(committer.map_or_else(StrBytes::default, |joined| joined.member_id.clone()))
-        .with_generation_id_or_member_epoch(committer.map_or(-1, |joined| joined.generation_id))
-        .with_topics(vec![topic.with_partitions(vec![partition])]);
-    client.call(&request, 9).await.topics[0].partitions[0].error_code
-}
-
-/// Returns the offset, leader epoch and metadata of each of the group's committed offsets.
-async fn committed_offsets(client: &mut Client) -> Vec<(i64, i32, String)> {
-    let group_request =
-        OffsetFetchRequestGroup::default().with_group_id(group_id("g")).with_topics(None);
-    let mut fetched =
-        client.call(&OffsetFetchRequest::default().with_groups(vec![group_request]), 9).await;
-    let topics = fetched.groups.remove(0).topics.into_iter();
-    let partitions = topics.flat_map(|topic| topic.partitions).map(|offset| {
-        (
-            offset.committed_offset,
-            offset.committed_leader_epoch,
-            offset.metadata.unwrap().to_string(),
-        )
-    });
-    partitions.collect()
 }
 
 fn code(error: ResponseError) -> i16 {
@@ -143,34 +38,34 @@ fn code(error: ResponseError) -> i16 {
 async fn membership_and_offsets_survive_restart() {
     let mut broker = OnDiskBroker::new();
     broker.client.create_topic("t", 2, &[]).await;
-    let joined = join_group(&mut broker.client, "", None).await;
-    assert_eq!(sync_group(&mut broker.client, &joined, b"all").await, "all");
-    assert_eq!(commit_offset(&mut broker.client, Some(&joined), 7).await, 0);
-    let before = vec![(7, 0, "metadata".to_owned())];
-    assert_eq!(committed_offsets(&mut broker.client).await, before);
+    let joined = broker.client.join_group("g", "", None).await;
+    assert_eq!(broker.client.sync_group("g", &joined, b"all").await, "all");
+    assert_eq!(broker.client.commit_offset_as("g", Some(&joined), 7).await, 0);
+    let before = [CommittedOffset { offset: 7, leader_epoch: 0, metadata: "metadata".into() }];
+    assert_eq!(broker.client.committed_offsets("g").await, before);
 
     broker.restart().await;
-    assert_eq!(committed_offsets(&mut broker.client).await, before);
-    assert_eq!(heartbeat(&mut broker.client, &joined, None).await, 0);
-    assert_eq!(sync_group(&mut broker.client, &joined, b"").await, "all");
-    assert_eq!(commit_offset(&mut broker.client, Some(&joined), 8).await, 0);
+    assert_eq!(broker.client.committed_offsets("g").await, before);
+    assert_eq!(broker.client.heartbeat("g", &joined, None).await, 0);
+    assert_eq!(broker.client.sync_group("g", &joined, b"").await, "all");
+    assert_eq!(broker.client.commit_offset_as("g", Some(&joined), 8).await, 0);
     let older = joined;
-    let joined = join_group(&mut broker.client, &older.member_id, None).await;
+    let joined = broker.client.join_group("g", &older.member_id, None).await;
     assert_eq!(joined.generation_id, older.generation_id + 1);
-    sync_group(&mut broker.client, &joined, b"all").await;
-    assert_eq!(commit_offset(&mut broker.client, Some(&older), 8).await, code(IllegalGeneration));
+    broker.client.sync_group("g", &joined, b"all").await;
+    assert_eq!(broker.client.commit_offset_as("g", Some(&older), 8).await, code(IllegalGeneration));
     assert_eq!(
-        commit_offset(&mut broker.client, Some(&joined), 5).await,
+        broker.client.commit_offset_as("g", Some(&joined), 5).await,
         0,
         "offsets may be rewound"
     );
-    assert_eq!(committed_offsets(&mut broker.client).await[0].0, 5);
+    assert_eq!(broker.client.committed_offsets("g").await[0].offset, 5);
     assert_eq!(
-        commit_offset(&mut broker.client, Some(&joined), -2).await,
+        broker.client.commit_offset_as("g", Some(&joined), -2).await,
         0,
         "kafkajs commits -2 to mean the earliest offset"
     );
-    assert_eq!(committed_offsets(&mut broker.client).await[0].0, -2);
+    assert_eq!(broker.client.committed_offsets("g").await[0].offset, -2);
 }
 
 /// The Java consumer sends its subscription twice, once per assignor.
@@ -188,9 +83,9 @@ async fn subscription_to_thousands_of_topics_survives_restart() {
         let protocol = JoinGroupRequestProtocol::default().with_name(str_bytes(name));
         protocol.with_metadata(subscription.clone())
     });
-    let request = join_request(b"").with_protocols(protocols.into());
+    let request = consumer_join_request(b"").with_protocols(protocols.into());
     let joined = broker.client.call(&request, 1).await;
-    sync_group(&mut broker.client, &joined, b"all").await;
+    broker.client.sync_group("g", &joined, b"all").await;
     let heartbeat = ConsumerGroupHeartbeatRequest::default()
         .with_group_id(group_id("new"))
         .with_member_id(str_bytes("m"))
@@ -200,12 +95,10 @@ async fn subscription_to_thousands_of_topics_survives_restart() {
     assert_eq!(broker.client.call(&heartbeat, 1).await.error_code, 0);
 
     broker.restart().await;
-    let describe = DescribeGroupsRequest::default().with_groups(vec![group_id("g")]);
-    let described = broker.client.call(&describe, 5).await.groups.remove(0).members.remove(0);
+    let described = broker.client.describe_group("g").await.members.remove(0);
     assert_eq!(described.member_id, joined.member_id);
     assert!(described.member_metadata == subscription && described.member_assignment == "all");
-    let describe = ConsumerGroupDescribeRequest::default().with_group_ids(vec![group_id("new")]);
-    let described = broker.client.call(&describe, 1).await.groups.remove(0).members.remove(0);
+    let described = broker.client.describe_consumer_group("new").await.members.remove(0);
     assert_eq!(described.subscribed_topic_names.len(), 6_000);
 }
 
@@ -213,43 +106,43 @@ async fn subscription_to_thousands_of_topics_survives_restart() {
 async fn non_member_commits_only_to_empty_group() {
     let mut client = Client::new(&in_memory_server());
     client.create_topic("t", 1, &[]).await;
-    assert_eq!(commit_offset(&mut client, None, 3).await, 0);
-    let joined = join_group(&mut client, "", None).await;
-    sync_group(&mut client, &joined, b"").await;
-    assert_eq!(commit_offset(&mut client, None, 4).await, code(UnknownMemberId));
+    assert_eq!(client.commit_offset_as("g", None, 3).await, 0);
+    let joined = client.join_group("g", "", None).await;
+    client.sync_group("g", &joined, b"").await;
+    assert_eq!(client.commit_offset_as("g", None, 4).await, code(UnknownMemberId));
     let old = joined.clone().with_generation_id(joined.generation_id - 1);
-    assert_eq!(commit_offset(&mut client, Some(&old), 4).await, code(IllegalGeneration));
-    assert_eq!(committed_offsets(&mut client).await[0].0, 3);
+    assert_eq!(client.commit_offset_as("g", Some(&old), 4).await, code(IllegalGeneration));
+    assert_eq!(client.committed_offsets("g").await[0].offset, 3);
 }
 
 #[tokio::test]
 async fn rejoining_static_member_keeps_assignment_and_fences_old_incarnation() {
     let mut client = Client::new(&in_memory_server());
-    let first = join_group(&mut client, "", Some("i")).await;
-    sync_group(&mut client, &first, b"mine").await;
-    let second = join_group(&mut client, "", Some("i")).await;
+    let first = client.join_group("g", "", Some("i")).await;
+    client.sync_group("g", &first, b"mine").await;
+    let second = client.join_group("g", "", Some("i")).await;
     assert_eq!(second.generation_id, first.generation_id, "there must be no rebalance");
     assert!(second.skip_assignment);
     assert_ne!(second.member_id, first.member_id);
-    assert_eq!(sync_group(&mut client, &second, b"").await, "mine");
-    assert_eq!(heartbeat(&mut client, &first, Some("i")).await, code(FencedInstanceId));
-    assert_eq!(heartbeat(&mut client, &second, Some("i")).await, 0);
+    assert_eq!(client.sync_group("g", &second, b"").await, "mine");
+    assert_eq!(client.heartbeat("g", &first, Some("i")).await, code(FencedInstanceId));
+    assert_eq!(client.heartbeat("g", &second, Some("i")).await, 0);
     let by_instance = MemberIdentity::default().with_group_instance_id(Some(str_bytes("i")));
     assert_eq!(
-        leave_group(&mut client, by_instance).await,
+        client.leave_group("g", by_instance).await,
         0,
         "admin tools remove members by instance id"
     );
-    assert_eq!(heartbeat(&mut client, &second, Some("i")).await, code(UnknownMemberId));
+    assert_eq!(client.heartbeat("g", &second, Some("i")).await, code(UnknownMemberId));
 }
 
 #[tokio::test]
 async fn only_empty_group_is_deleted_with_its_offsets() {
     let mut client = Client::new(&in_memory_server());
     client.create_topic("t", 1, &[]).await;
-    let joined = join_group(&mut client, "", None).await;
-    sync_group(&mut client, &joined, b"").await;
-    commit_offset(&mut client, Some(&joined), 3).await;
+    let joined = client.join_group("g", "", None).await;
+    client.sync_group("g", &joined, b"").await;
+    client.commit_offset_as("g", Some(&joined), 3).await;
     let delete =
         DeleteGroupsRequest::default().with_groups_names(vec![group_id("g"), group_id("none")]);
     let deleted = client.call(&delete, 2).await;
@@ -257,11 +150,11 @@ async fn only_empty_group_is_deleted_with_its_offsets() {
     assert_eq!([deleted.results[0].error_code, deleted.results[1].error_code], codes);
     // The broker cannot parse this member's subscription, so it must assume that it covers every
     // topic.
-    assert_eq!(delete_offset(&mut client).await, code(GroupSubscribedToTopic));
-    leave_group(&mut client, member_identity(&joined)).await;
+    assert_eq!(client.delete_offset("g").await, code(GroupSubscribedToTopic));
+    client.leave_group("g", member_identity(&joined)).await;
     assert_eq!(client.call(&delete, 2).await.results[0].error_code, 0);
-    assert_eq!(committed_offsets(&mut client).await, []);
-    assert_eq!(client.call(&ListGroupsRequest::default(), 5).await.groups, []);
+    assert_eq!(client.committed_offsets("g").await, []);
+    assert_eq!(client.list_groups().await, []);
 }
 
 #[tokio::test]
@@ -284,7 +177,7 @@ async fn offsets_of_many_partitions_are_committed_and_deleted_in_several_jobs() 
         (topic.partitions.len(), failed.map(|partition| partition.partition_index).collect())
     });
     assert_eq!(failed.collect::<Vec<_>>(), [(1, vec![0]), (2_501, vec![2_500]), (0, vec![])]);
-    assert_eq!(committed_offsets(&mut client).await.len(), 2_500);
+    assert_eq!(client.committed_offsets("g").await.len(), 2_500);
 
     let long_id = commit.clone().with_group_id(group_id(&"g".repeat(30_000)));
     let rejected = client.call(&long_id, 9).await.topics.remove(1).partitions;
@@ -305,30 +198,25 @@ async fn offsets_of_many_partitions_are_committed_and_deleted_in_several_jobs() 
         client.call(&DeleteGroupsRequest::default().with_groups_names(ids.into()), 2).await;
     let codes: Vec<_> = deleted.results.iter().map(|result| result.error_code).collect();
     assert_eq!(codes, [code(GroupIdNotFound), 0, code(GroupIdNotFound)]);
-    assert_eq!(committed_offsets(&mut client).await, []);
+    assert_eq!(client.committed_offsets("g").await, []);
 }
 
 #[tokio::test]
 async fn empty_group_can_switch_protocol() {
     let mut client = Client::new(&in_memory_server());
     client.create_topic("t", 2, &[]).await;
-    let heartbeat = ConsumerGroupHeartbeatRequest::default()
-        .with_group_id(group_id("g"))
-        .with_member_id(str_bytes("m"))
-        .with_rebalance_timeout_ms(10_000)
-        .with_subscribed_topic_names(Some(vec![topic_name("t")]))
-        .with_topic_partitions(Some(Vec::new()));
-    let joined = join_group(&mut client, "", None).await;
+    let heartbeat = consumer_heartbeat_request("g", "m", 0);
+    let joined = client.join_group("g", "", None).await;
     let rejected = client.call(&heartbeat, 1).await;
     assert_eq!(rejected.error_code, code(GroupIdNotFound));
     assert!(rejected.error_message.unwrap().contains("not consumers"));
 
-    leave_group(&mut client, member_identity(&joined)).await;
+    client.leave_group("g", member_identity(&joined)).await;
     let response = client.call(&heartbeat, 1).await;
     assert_eq!(response.error_code, 0);
     assert!(response.member_epoch > joined.generation_id);
     assert_eq!(response.assignment.unwrap().topic_partitions[0].partitions, [0, 1]);
-    let rejected = join_group(&mut client, "", None).await;
+    let rejected = client.join_group("g", "", None).await;
     assert_eq!(rejected.error_code, code(InconsistentGroupProtocol));
 }
 
@@ -338,17 +226,17 @@ async fn subscription_with_overstated_version_is_parsed() {
     client.create_topic("t", 1, &[]).await;
     // As `@platformatic/kafka` encodes it: version 1, one topic and null user data, but no
     // `owned_partitions` field.
-    let join = join_request(b"\0\x01\0\0\0\x01\0\x05other\xff\xff\xff\xff");
+    let join = consumer_join_request(b"\0\x01\0\0\0\x01\0\x05other\xff\xff\xff\xff");
     let joined = client.call(&join, 1).await;
-    commit_offset(&mut client, Some(&joined), 3).await;
-    assert_eq!(delete_offset(&mut client).await, 0);
+    client.commit_offset_as("g", Some(&joined), 3).await;
+    assert_eq!(client.delete_offset("g").await, 0);
 }
 
 #[tokio::test]
 async fn unknown_member_does_not_change_group_protocol() {
     let mut client = Client::new(&in_memory_server());
-    let joined = join_group(&mut client, "", None).await;
-    sync_group(&mut client, &joined, b"mine").await;
+    let joined = client.join_group("g", "", None).await;
+    client.sync_group("g", &joined, b"mine").await;
     let heartbeat_request = |epoch| {
         ConsumerGroupHeartbeatRequest::default()
             .with_group_id(group_id("g"))
@@ -359,7 +247,7 @@ async fn unknown_member_does_not_change_group_protocol() {
         let response = client.call(&heartbeat_request(epoch), 1).await;
         assert_eq!(response.error_code, code(UnknownMemberId));
     }
-    assert_eq!(heartbeat(&mut client, &joined, None).await, 0);
+    assert_eq!(client.heartbeat("g", &joined, None).await, 0);
 }
 
 #[tokio::test]
@@ -367,45 +255,23 @@ async fn static_member_with_zero_rebalance_timeout_does_not_block_broker() {
     let server = in_memory_server();
     let mut dynamic_client = Client::new(&server);
     let mut static_client = Client::new(&server);
-    let alone = join_group(&mut static_client, "", Some("i")).await;
-    sync_group(&mut static_client, &alone, b"").await;
+    let alone = static_client.join_group("g", "", Some("i")).await;
+    static_client.sync_group("g", &alone, b"").await;
     let rejoin = async {
-        while heartbeat(&mut static_client, &alone, Some("i")).await == 0 {}
-        join_group(&mut static_client, &alone.member_id, Some("i")).await
+        while static_client.heartbeat("g", &alone, Some("i")).await == 0 {}
+        static_client.join_group("g", &alone.member_id, Some("i")).await
     };
-    let (dynamic, first) = tokio::join!(join_group(&mut dynamic_client, "", None), rejoin);
+    let (dynamic, first) = tokio::join!(dynamic_client.join_group("g", "", None), rejoin);
     // The leader assigns no partitions.
     tokio::join!(
-        sync_group(&mut dynamic_client, &dynamic, b""),
-        sync_group(&mut static_client, &first, b"")
+        dynamic_client.sync_group("g", &dynamic, b""),
+        static_client.sync_group("g", &first, b"")
     );
-    let zero_timeout = join_request(b"").with_rebalance_timeout_ms(0);
+    let zero_timeout = consumer_join_request(b"").with_rebalance_timeout_ms(0);
     let zero_timeout = zero_timeout.with_group_instance_id(Some(str_bytes("i")));
     assert_eq!(static_client.call(&zero_timeout, 9).await.error_code, 0);
-    leave_group(&mut dynamic_client, member_identity(&dynamic)).await;
+    dynamic_client.leave_group("g", member_identity(&dynamic)).await;
     dynamic_client.create_topic("t", 1, &[]).await;
-}
-
-/// Builds a heartbeat that subscribes to topic `t` and owns no partition.
-pub(crate) fn consumer_heartbeat_request(
-    group: &str,
-    member: &str,
-    epoch: i32,
-) -> ConsumerGroupHeartbeatRequest {
-    ConsumerGroupHeartbeatRequest::default()
-        .with_group_id(group_id(group))
-        .with_member_id(str_bytes(member))
-        .with_member_epoch(epoch)
-        .with_rebalance_timeout_ms(10_000)
-        .with_subscribed_topic_names(Some(vec![topic_name("t")]))
-        .with_topic_partitions(Some(Vec::new()))
-}
-
-/// Sends a `ConsumerGroupHeartbeat` to join, remain in or leave a group. Returns the member epoch.
-async fn consumer_heartbeat(client: &mut Client, group: &str, member: &str, epoch: i32) -> i32 {
-    let response = client.call(&consumer_heartbeat_request(group, member, epoch), 1).await;
-    assert_eq!(response.error_code, 0, "{response:?}");
-    response.member_epoch
 }
 
 #[tokio::test]
@@ -413,15 +279,15 @@ async fn admin_commits_to_consumer_protocol_group_only_while_empty() {
     let mut client = Client::new(&in_memory_server());
     client.create_topic("t", 1, &[]).await;
     let states = async |client: &mut Client| {
-        let groups = client.call(&ListGroupsRequest::default(), 5).await.groups;
+        let groups = client.list_groups().await;
         groups.iter().map(|group| group.group_state.to_string()).collect::<Vec<_>>()
     };
-    consumer_heartbeat(&mut client, "g", "m", 0).await;
+    client.consumer_heartbeat("g", "m", 0).await;
     assert_eq!(states(&mut client).await, ["Stable"]);
-    assert_eq!(commit_offset(&mut client, None, 3).await, code(UnknownMemberId));
-    consumer_heartbeat(&mut client, "g", "m", -1).await;
+    assert_eq!(client.commit_offset_as("g", None, 3).await, code(UnknownMemberId));
+    client.consumer_heartbeat("g", "m", -1).await;
     assert_eq!(states(&mut client).await, ["Empty"]);
-    assert_eq!(commit_offset(&mut client, None, 3).await, 0);
+    assert_eq!(client.commit_offset_as("g", None, 3).await, 0);
 }
 
 #[tokio::test]
@@ -429,15 +295,15 @@ async fn classic_member_remains_after_last_consumer_protocol_member_leaves() {
     let mut client = Client::new(&in_memory_server());
     client.create_topic("t", 1, &[]).await;
     // Version 0, topic `t`, null user data.
-    let mut request = join_request(b"\0\0\0\0\0\x01\0\x01t\xff\xff\xff\xff");
+    let mut request = consumer_join_request(b"\0\0\0\0\0\x01\0\x01t\xff\xff\xff\xff");
     let joined = client.call(&request, 1).await;
-    sync_group(&mut client, &joined, b"").await;
-    consumer_heartbeat(&mut client, "g", "new", 0).await;
+    client.sync_group("g", &joined, b"").await;
+    client.consumer_heartbeat("g", "new", 0).await;
     request.member_id = joined.member_id;
     let joined = client.call(&request, 1).await;
-    consumer_heartbeat(&mut client, "g", "new", -1).await;
-    assert_eq!(commit_offset(&mut client, Some(&joined), 3).await, 0);
-    assert_eq!(heartbeat(&mut client, &joined, None).await, code(RebalanceInProgress));
+    client.consumer_heartbeat("g", "new", -1).await;
+    assert_eq!(client.commit_offset_as("g", Some(&joined), 3).await, 0);
+    assert_eq!(client.heartbeat("g", &joined, None).await, code(RebalanceInProgress));
 }
 
 #[tokio::test]
@@ -445,19 +311,14 @@ async fn maximum_length_ids_survive_restart_and_longer_member_id_is_rejected() {
     let mut broker = OnDiskBroker::with_segment_bytes(1 << 20);
     broker.client.create_topic("t", 1, &[]).await;
     let long = "x".repeat(32_767);
-    let long_epoch = consumer_heartbeat(&mut broker.client, &long, &long[..32_000], 0).await;
-    let too_long = ConsumerGroupHeartbeatRequest::default()
-        .with_group_id(group_id(&long))
-        .with_member_id(str_bytes(&long))
-        .with_rebalance_timeout_ms(10_000)
-        .with_subscribed_topic_names(Some(vec![topic_name("t")]))
-        .with_topic_partitions(Some(Vec::new()));
+    let long_epoch = broker.client.consumer_heartbeat(&long, &long[..32_000], 0).await.member_epoch;
+    let too_long = consumer_heartbeat_request(&long, &long, 0);
     assert_eq!(broker.client.call(&too_long, 1).await.error_code, InvalidRequest.code());
-    let epoch = consumer_heartbeat(&mut broker.client, "g", "m", 0).await;
+    let epoch = broker.client.consumer_heartbeat("g", "m", 0).await.member_epoch;
     broker.restart().await;
-    assert_eq!(delete_offset(&mut broker.client).await, code(GroupSubscribedToTopic));
-    consumer_heartbeat(&mut broker.client, "g", "m", epoch).await;
-    consumer_heartbeat(&mut broker.client, &long, &long[..32_000], long_epoch).await;
+    assert_eq!(broker.client.delete_offset("g").await, code(GroupSubscribedToTopic));
+    broker.client.consumer_heartbeat("g", "m", epoch).await;
+    broker.client.consumer_heartbeat(&long, &long[..32_000], long_epoch).await;
 }
 
 /// Kafka 4.4 sends the same response.
@@ -485,16 +346,14 @@ async fn empty_group_id_is_valid_only_for_offsets() {
         client.call(&describe, 1).await.groups[0].error_code,
     ];
     assert_eq!(codes, [code(InvalidGroupId); 5]);
-    let committed = client.call(&offset_commit_request("", 7), 2).await;
-    assert_eq!(committed.topics[0].partitions[0].error_code, 0);
+    assert_eq!(client.at_version(2).commit_offset("", 7).await, 0);
 
     broker.restart().await;
     let client = &mut broker.client;
     let fetched = client.call(&OffsetFetchRequest::default().with_topics(None), 7).await;
     assert_eq!(fetched.topics[0].partitions[0].committed_offset, 7);
-    assert_eq!(client.call(&ListGroupsRequest::default(), 5).await.groups.len(), 1);
-    let delete = DeleteGroupsRequest::default().with_groups_names(vec![group_id("")]);
-    assert_eq!(client.call(&delete, 2).await.results[0].error_code, 0);
+    assert_eq!(client.list_groups().await.len(), 1);
+    assert_eq!(client.delete_group("").await, 0);
 }
 
 /// Kafka 4.4 sends the same responses.
@@ -502,8 +361,8 @@ async fn empty_group_id_is_valid_only_for_offsets() {
 async fn errors_depend_on_request_version() {
     let mut client = Client::new(&in_memory_server());
     client.create_topic("t", 1, &[]).await;
-    assert_eq!(consumer_heartbeat(&mut client, "new", "m", 0).await, 2);
-    client.call(&offset_commit_request("offsets", 1), 9).await;
+    assert_eq!(client.consumer_heartbeat("new", "m", 0).await.member_epoch, 2);
+    client.at_version(9).commit_offset("offsets", 1).await;
     for (group, version, expected) in [
         ("none", 8, code(IllegalGeneration)),
         ("none", 9, code(GroupIdNotFound)),
@@ -522,7 +381,8 @@ async fn errors_depend_on_request_version() {
             assert_eq!((group.error_code, &*group.group_state), (expected, "Dead"));
         }
     }
-    let join = join_request(b"\0\0\0\0\0\0\xff\xff\xff\xff").with_group_id(group_id("new"));
+    let join =
+        consumer_join_request(b"\0\0\0\0\0\0\xff\xff\xff\xff").with_group_id(group_id("new"));
     for (version, protocol) in [(6, Some("")), (7, None)] {
         let first = client.call(&join, version).await;
         assert_eq!(
@@ -537,7 +397,7 @@ async fn errors_depend_on_request_version() {
 #[tokio::test]
 async fn offsets_of_connect_group_cannot_be_deleted_while_it_has_members() {
     let mut client = Client::new(&in_memory_server());
-    client.call(&join_request(b"").with_protocol_type(str_bytes("connect")), 1).await;
+    client.call(&consumer_join_request(b"").with_protocol_type(str_bytes("connect")), 1).await;
     let delete = OffsetDeleteRequest::default().with_group_id(group_id("g"));
     assert_eq!(client.call(&delete, 0).await.error_code, code(NonEmptyGroup));
 }
@@ -551,9 +411,9 @@ async fn static_member_that_returns_with_other_topics_causes_rebalance() {
         b"\0\0\0\0\0\x02\0\x01a\0\x01b\xff\xff\xff\xff",
         b"\0\0\0\0\0\x02\0\x01b\0\x01a\0\0\0\x01?",
     ] {
-        let join = join_request(subscription).with_group_instance_id(Some(str_bytes("i")));
+        let join = consumer_join_request(subscription).with_group_instance_id(Some(str_bytes("i")));
         let joined = client.call(&join.with_rebalance_timeout_ms(60_000), 5).await;
-        sync_group(&mut client, &joined, b"").await;
+        client.sync_group("g", &joined, b"").await;
         generations.push(joined.generation_id);
     }
     assert_eq!(generations, [1, 2, 2], "neither the order nor user data counts");
@@ -573,16 +433,15 @@ async fn admin_removes_departed_static_member_and_empty_group_keeps_its_type() {
             0
         );
     }
-    let describe = ConsumerGroupDescribeRequest::default().with_group_ids(vec![group_id("g")]);
-    let member = client.call(&describe, 1).await.groups.remove(0).members.remove(0);
+    let member = client.describe_consumer_group("g").await.members.remove(0);
     assert_eq!((member.member_epoch, member.rack_id.as_deref()), (-2, Some("b")));
     let by_instance = MemberIdentity::default().with_group_instance_id(Some(str_bytes("i")));
-    assert_eq!(leave_group(client, by_instance).await, 0);
-    assert_eq!(commit_offset(client, None, 3).await, 0);
+    assert_eq!(client.leave_group("g", by_instance).await, 0);
+    assert_eq!(client.commit_offset_as("g", None, 3).await, 0);
 
     broker.restart().await;
     ExpirySweep::default().run(&broker.server().broker).await;
-    let listed = broker.client.call(&ListGroupsRequest::default(), 5).await.groups.remove(0);
+    let listed = broker.client.list_groups().await.remove(0);
     assert_eq!((&*listed.group_state, &*listed.group_type), ("Empty", "consumer"));
 }
 
@@ -599,16 +458,16 @@ async fn static_member_restarts_with_other_protocol_and_keeps_its_partition() {
     let client = &mut broker.client;
     client.create_topic("t", 1, &[]).await;
     let instance = Some(str_bytes("i"));
-    let join = join_request(SUBSCRIPTION).with_group_instance_id(instance.clone());
+    let join = consumer_join_request(SUBSCRIPTION).with_group_instance_id(instance.clone());
     let old = client.call(&join, 9).await;
-    sync_group(client, &old, ASSIGNMENT).await;
+    client.sync_group("g", &old, ASSIGNMENT).await;
 
     let upgrade = consumer_heartbeat_request("g", "m", 0).with_instance_id(instance);
     let upgraded = client.call(&upgrade, 1).await;
     assert_eq!(upgraded.error_code, 0);
     assert_eq!(upgraded.assignment.unwrap().topic_partitions[0].partitions, [0]);
-    assert_eq!(heartbeat(client, &old, Some("i")).await, code(FencedInstanceId));
-    assert_eq!(commit_offset(client, Some(&old), 1).await, code(UnknownMemberId));
+    assert_eq!(client.heartbeat("g", &old, Some("i")).await, code(FencedInstanceId));
+    assert_eq!(client.commit_offset_as("g", Some(&old), 1).await, code(UnknownMemberId));
     let second = client.call(&upgrade.clone().with_member_id(str_bytes("other")), 1).await;
     assert_eq!(second.error_code, code(UnreleasedInstanceId));
 
@@ -616,9 +475,9 @@ async fn static_member_restarts_with_other_protocol_and_keeps_its_partition() {
     assert!(downgraded.skip_assignment && downgraded.leader == downgraded.member_id);
     broker.restart().await;
     let client = &mut broker.client;
-    assert_eq!(sync_group(client, &downgraded, b"").await, ASSIGNMENT);
-    assert_eq!(heartbeat(client, &downgraded, Some("i")).await, 0);
-    let listed = client.call(&ListGroupsRequest::default(), 5).await.groups.remove(0);
+    assert_eq!(client.sync_group("g", &downgraded, b"").await, ASSIGNMENT);
+    assert_eq!(client.heartbeat("g", &downgraded, Some("i")).await, 0);
+    let listed = client.list_groups().await.remove(0);
     assert_eq!((&*listed.group_state, &*listed.group_type), ("Stable", "classic"));
     let replaced = client.call(&upgrade.with_member_epoch(upgraded.member_epoch), 1).await;
     assert_eq!(replaced.error_code, code(UnknownMemberId));
@@ -671,12 +530,12 @@ async fn static_member_that_has_left_is_fenced_until_it_rejoins() {
 async fn consumer_group_checks_protocols_of_classic_members() {
     let mut client = Client::new(&in_memory_server());
     client.create_topic("t", 1, &[]).await;
-    let mut join = join_request(SUBSCRIPTION);
+    let mut join = consumer_join_request(SUBSCRIPTION);
     let joined = client.call(&join, 1).await;
-    sync_group(&mut client, &joined, ASSIGNMENT).await;
-    let epoch = consumer_heartbeat(&mut client, "g", "m", 0).await;
+    client.sync_group("g", &joined, ASSIGNMENT).await;
+    let epoch = client.consumer_heartbeat("g", "m", 0).await.member_epoch;
     let not_classic = joined.clone().with_member_id(str_bytes("m")).with_generation_id(epoch);
-    assert_eq!(heartbeat(&mut client, &not_classic, None).await, code(UnknownMemberId));
+    assert_eq!(client.heartbeat("g", &not_classic, None).await, code(UnknownMemberId));
     let stolen = client.call(&join.clone().with_member_id(str_bytes("m")), 1).await;
     assert_eq!(stolen.error_code, code(UnknownMemberId));
     join.protocols[0].name = str_bytes("other");
@@ -690,5 +549,5 @@ async fn consumer_group_checks_protocols_of_classic_members() {
             .with_protocol_name(Some(str_bytes(name)));
         assert_eq!(client.call(&sync, 5).await.error_code, code(InconsistentGroupProtocol));
     }
-    assert_eq!(sync_group(&mut client, &joined, b"").await, ASSIGNMENT);
+    assert_eq!(client.sync_group("g", &joined, b"").await, ASSIGNMENT);
 }

@@ -19,8 +19,9 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::common::{
-    Client, NON_IDEMPOTENT, OnDiskBroker, batch, batch_from_body, encode_frame, group_id,
-    in_memory_server, produce_request, str_bytes, topic_name,
+    BatchTimes, Client, EncodedRecords, NON_IDEMPOTENT, OnDiskBroker, batch, batch_from_body,
+    encode_frame, encode_records, fetch_request, group_id, in_memory_server, produce_request,
+    str_bytes, topic_name,
 };
 
 #[tokio::test]
@@ -77,8 +78,9 @@ async fn decompression_bombs_and_invalid_streams_are_rejected() {
     // The Snappy header declares 4 GiB, and the first record declares 1 GiB.
     let snappy = b"\xff\xff\xff\xff\x0f\x00\x80\x80\x80\x80\x08";
     for (codec, body) in [(2, &snappy[..]), (1, b"no gzip"), (3, b"no lz4"), (4, b"no zstd")] {
-        let produced =
-            client.produce("t", batch_from_body(NON_IDEMPOTENT, 1, (1, 1), codec, body)).await;
+        let produced = client
+            .produce("t", batch_from_body(NON_IDEMPOTENT, 1, BatchTimes::at(1), codec, body))
+            .await;
         assert_eq!(produced.error_code, 87, "codec {codec}");
     }
 }
@@ -91,7 +93,7 @@ async fn stalled_clients_do_not_block_others() {
     let mut bad = Vec::new();
     for n in 0..40 {
         let mut client = Client::new(&server);
-        let request = crate::common::fetch_request("t", &[0], 0);
+        let request = fetch_request("t", &[0], 0);
         let frames: Vec<u8> = (0..20).flat_map(|id| encode_frame(&request, 11, id)).collect();
         client.send(if n % 2 == 0 { &frames } else { &frames[..frames.len() - 5] }).await;
         client.send(b"\0\x10\0\0half").await;
@@ -146,7 +148,7 @@ async fn slow_readers_of_large_responses_do_not_block_others() {
     for _ in 0..20 {
         good.produce("t", large.clone()).await;
     }
-    let mut request = crate::common::fetch_request("t", &[0], 0).with_max_bytes(1 << 24);
+    let mut request = fetch_request("t", &[0], 0).with_max_bytes(1 << 24);
     request.topics[0].partitions[0].partition_max_bytes = 1 << 24;
     let mut bad = JoinSet::new();
     for n in 0..16 {
@@ -179,9 +181,9 @@ async fn fetch_reserves_actual_batch_size_not_max_message_bytes() {
         broker.client.produce("t", batch.clone()).await;
     }
     let mut slow = Client::new(broker.server());
-    slow.send(&encode_frame(&crate::common::fetch_request("t", &[0], 0), 11, 1)).await;
+    slow.send(&encode_frame(&fetch_request("t", &[0], 0), 11, 1)).await;
     assert!(slow.discard_bytes(1).await);
-    assert_eq!(broker.client.fetch("t", 0).await.2.len(), batch.len());
+    assert_eq!(broker.client.fetch("t", 0).await.records.len(), batch.len());
     assert!(slow.discard_bytes(BATCH_BYTES).await, "the slow reader was evicted to free memory");
 }
 
@@ -194,7 +196,7 @@ fn record_validation_does_not_block_other_clients() {
         let server = in_memory_server();
         let mut bad = Client::new(&server);
         bad.create_topic("t", 1, &[("cleanup.policy", "compact")]).await;
-        let (times, record) = crate::common::encode_records(&[(1, Some(""), "")]);
+        let EncodedRecords { times, body: record } = encode_records(&[(1, Some(""), "")]);
         let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
         let count = 1_000_000;
         gzip.write_all(&record.repeat(count)).unwrap();

@@ -1,31 +1,28 @@
 //! Verifies that each bug of the faulty broker has its documented effect and no other.
 
-use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::ops::Range;
-use std::thread;
+use std::{io, thread};
 
 use bytes::Bytes;
 use kafka_protocol::messages::consumer_protocol_assignment::TopicPartition;
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
 use kafka_protocol::messages::{
-    ConsumerGroupHeartbeatRequest, ConsumerProtocolAssignment, DeleteTopicsRequest,
-    HeartbeatRequest, JoinGroupRequest, SyncGroupRequest, SyncGroupResponse,
+    ConsumerProtocolAssignment, JoinGroupRequest, SyncGroupRequest, SyncGroupResponse,
 };
-use kafka_protocol::protocol::StrBytes;
 use kafka_protocol::records::RecordBatchDecoder;
 use straum_broker::net::listener::{ListenerConfig, accept_connections};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::common::{
-    Client, encode_frame, fetch_request, group_id, in_memory_server, list_offsets_request,
-    offset_commit_request, offset_fetch_request, produce_request, str_bytes, topic_name,
+    BatchTimes, Client, Fetched, ProducerFields, TxnProducer, batch, batch_from_body,
+    consumer_heartbeat_request, encode_frame, fetch_request, group_id, in_memory_server,
+    list_offsets_request, offset_commit_request, produce_request, str_bytes, topic_name,
 };
 use crate::faulty_broker::assignments::{assign_twice, encode_assignment};
 use crate::faulty_broker::{Bug, start_proxy};
-use crate::transactions::{self, TxnProducer};
 
 /// A correct broker with a two-partition topic `t`, and the faulty proxy in front of it.
 struct ProxiedBroker {
@@ -38,23 +35,19 @@ impl ProxiedBroker {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let broker = listener.local_addr().unwrap();
         tokio::spawn(accept_connections(in_memory_server(), listener, ListenerConfig::default()));
-        connect(broker).await.create_topic("t", 2, &[]).await;
+        Client::connect(broker).await.create_topic("t", 2, &[]).await;
         Self { broker, proxy: start_proxy(broker, Some(bug)) }
     }
 
     async fn client(&self) -> Client {
-        connect(self.proxy).await
+        Client::connect(self.proxy).await
     }
-}
-
-async fn connect(address: SocketAddr) -> Client {
-    Client::from_stream(TcpStream::connect(address).await.unwrap())
 }
 
 /// Builds a batch from producer ID 1.
 fn idempotent_batch(sequence: i32, values: &[&str]) -> Bytes {
     let records: Vec<_> = values.iter().map(|value| (1, None, *value)).collect();
-    crate::common::batch((1, 0, sequence), &records)
+    batch(ProducerFields::first_epoch(1, sequence), &records)
 }
 
 /// Produces one single-record batch per sequence number to partition 0, with the number as its
@@ -91,7 +84,7 @@ fn decode_utf8(bytes: &[u8]) -> String {
 
 /// Fetches the values in partition 0.
 async fn fetch_values(client: &mut Client) -> Vec<String> {
-    let (_, _, batches) = client.fetch("t", 0).await;
+    let batches = client.fetch("t", 0).await.records;
     decode_values(batches).into_iter().map(|(_, value)| value).collect()
 }
 
@@ -107,7 +100,7 @@ async fn unaffected_requests_are_forwarded_verbatim() {
         }
     });
     for bug in [None].into_iter().chain(Bug::all().map(Some)) {
-        let mut client = connect(start_proxy(broker, bug)).await;
+        let mut client = Client::connect(start_proxy(broker, bug)).await;
         for body in [&b"\x00\x12 any bytes"[..], b"\x7f\xff", b""] {
             let length = u32::try_from(body.len()).unwrap();
             client.send(&[&length.to_be_bytes(), body].concat()).await;
@@ -135,8 +128,11 @@ async fn drop_record_hides_same_record_from_all_clients() {
     for _ in 0..2 {
         assert_eq!(fetch_values(&mut proxied.client().await).await, ["b", "c", "d", "e"]);
     }
-    assert_eq!(decode_values(client.fetch("t", 0).await.2)[0].0, 1);
-    assert_eq!(fetch_values(&mut connect(proxied.broker).await).await, ["a", "b", "c", "d", "e"]);
+    assert_eq!(decode_values(client.fetch("t", 0).await.records)[0].0, 1);
+    assert_eq!(
+        fetch_values(&mut Client::connect(proxied.broker).await).await,
+        ["a", "b", "c", "d", "e"]
+    );
 }
 
 #[tokio::test]
@@ -189,16 +185,11 @@ async fn new_offset_for_duplicate_acknowledges_retry_at_log_end() {
     assert_eq!(fetch_values(&mut client).await, to_strings(0..51));
 }
 
-async fn delete_topic(client: &mut Client) {
-    let request = DeleteTopicsRequest::default().with_topic_names(vec![topic_name("t")]);
-    assert_eq!(client.call(&request, 3).await.responses[0].error_code, 0);
-}
-
 #[tokio::test]
 async fn leak_deleted_batch_populates_recreated_topic() {
     let mut client = ProxiedBroker::new(Bug::LeakDeletedBatch).await.client().await;
     assert_eq!(produce_sequences(&mut client, 0..2).await, expected_acks(0..2));
-    delete_topic(&mut client).await;
+    assert_eq!(client.at_version(3).delete_topic("t").await, 0);
     client.create_topic("t", 1, &[]).await;
     assert_eq!(fetch_values(&mut client).await, ["0"]);
 }
@@ -206,7 +197,7 @@ async fn leak_deleted_batch_populates_recreated_topic() {
 #[tokio::test]
 async fn resurrect_topic_recreates_deleted_topic() {
     let mut client = ProxiedBroker::new(Bug::ResurrectTopic).await.client().await;
-    delete_topic(&mut client).await;
+    assert_eq!(client.at_version(3).delete_topic("t").await, 0);
     let mut codes = Vec::new();
     for _ in 0..3 {
         let listed = client.call(&list_offsets_request("t", &[0], -1), 4).await;
@@ -237,12 +228,12 @@ async fn wrong_partition_returns_batch_of_another_partition() {
     let mut client = ProxiedBroker::new(Bug::WrongPartition).await.client().await;
     client.produce("t", idempotent_batch(0, &["a"])).await;
     client.produce("t", idempotent_batch(1, &["b"])).await;
-    client.call(&produce_request("t", vec![(1, idempotent_batch(0, &["z"]))]), 9).await;
+    client.produce_batches("t", vec![(1, idempotent_batch(0, &["z"]))]).await;
     client.call(&fetch_request("t", &[1], 0), 11).await;
     for _ in 1..20 {
         assert_eq!(fetch_values(&mut client).await, ["a", "b"]);
     }
-    let tampered = decode_values(client.fetch("t", 0).await.2);
+    let tampered = decode_values(client.fetch("t", 0).await.records);
     assert_eq!(tampered, [(0, "z".into()), (1, "b".into())]);
     assert_eq!(fetch_values(&mut client).await, ["a", "b"]);
 }
@@ -265,7 +256,7 @@ async fn skip_batch_and_reorder_batches_break_fetch_order() {
 
 /// Fetches the offsets of the records in partition 0.
 async fn fetch_offsets(client: &mut Client) -> Vec<i64> {
-    let sets = RecordBatchDecoder::decode_all(&mut client.fetch("t", 0).await.2).unwrap();
+    let sets = RecordBatchDecoder::decode_all(&mut client.fetch("t", 0).await.records).unwrap();
     sets.into_iter().flat_map(|set| set.records).map(|record| record.offset).collect()
 }
 
@@ -284,7 +275,13 @@ async fn compaction_bugs_lose_or_resurrect_records() {
             let tombstone = [14, 0, 0, 0, 2, *key, 1, 0];
             let value = [16, 0, 0, 0, 2, *key, 2, b'v', 0];
             let record = if sequence == 4 { &tombstone[..] } else { &value };
-            let batch = crate::common::batch_from_body((1, 0, sequence), 1, (1, 1), 0, record);
+            let batch = batch_from_body(
+                ProducerFields::first_epoch(1, sequence),
+                1,
+                BatchTimes::at(1),
+                0,
+                record,
+            );
             assert_eq!(client.produce("t", batch).await.error_code, 0);
         };
         for key in b"caabbdddee" {
@@ -304,10 +301,19 @@ async fn out_of_range_rejects_fetch_at_log_end() {
     client.produce("t", idempotent_batch(0, &["a"])).await;
     for _ in 1..20 {
         assert_eq!(fetch_values(&mut client).await, ["a"]);
-        assert_eq!(client.fetch("t", 1).await, (0, 1, Bytes::new()));
+        assert_eq!(
+            client.fetch("t", 1).await,
+            Fetched { error_code: 0, high_watermark: 1, records: Bytes::new() }
+        );
     }
-    assert_eq!(client.fetch("t", 1).await, (1, -1, Bytes::new()));
-    assert_eq!(client.fetch("t", 1).await, (0, 1, Bytes::new()));
+    assert_eq!(
+        client.fetch("t", 1).await,
+        Fetched { error_code: 1, high_watermark: -1, records: Bytes::new() }
+    );
+    assert_eq!(
+        client.fetch("t", 1).await,
+        Fetched { error_code: 0, high_watermark: 1, records: Bytes::new() }
+    );
 }
 
 #[tokio::test]
@@ -352,12 +358,7 @@ fn assign_twice_gives_partitions_two_owners() {
 async fn assign_before_revoke_gives_partitions_two_owners() {
     let mut client = ProxiedBroker::new(Bug::AssignBeforeRevoke).await.client().await;
     let mut join = async |member| {
-        let request = ConsumerGroupHeartbeatRequest::default()
-            .with_group_id(group_id("g"))
-            .with_member_id(str_bytes(member))
-            .with_rebalance_timeout_ms(30_000)
-            .with_subscribed_topic_names(Some(vec![topic_name("t")]))
-            .with_topic_partitions(Some(vec![]));
+        let request = consumer_heartbeat_request("g", member, 0).with_rebalance_timeout_ms(30_000);
         let response = client.call(&request, 1).await;
         let topics = response.assignment.unwrap().topic_partitions;
         topics.into_iter().flat_map(|topic| topic.partitions).collect::<Vec<_>>()
@@ -366,31 +367,20 @@ async fn assign_before_revoke_gives_partitions_two_owners() {
     assert_eq!(join("second").await, [0, 1]);
 }
 
-async fn fetch_committed_offset(client: &mut Client) -> i64 {
-    let response = client.call(&offset_fetch_request(), 1).await;
-    response.topics[0].partitions[0].committed_offset
-}
-
 #[tokio::test]
 async fn lose_offset_commit_stores_only_first_commit() {
     let mut client = ProxiedBroker::new(Bug::LoseOffsetCommit).await.client().await;
     for offset in [3, 7, 9] {
-        let response = client.call(&offset_commit_request("g", offset), 2).await;
-        assert_eq!(response.topics[0].partitions[0].error_code, 0);
-        assert_eq!(fetch_committed_offset(&mut client).await, 3);
+        assert_eq!(client.at_version(2).commit_offset("g", offset).await, 0);
+        assert_eq!(client.at_version(1).committed_offset("g").await.offset, 3);
     }
-}
-
-async fn heartbeat(client: &mut Client, member: &StrBytes) -> i16 {
-    let request = HeartbeatRequest::default().with_group_id(group_id("g")).with_generation_id(1);
-    client.call(&request.with_member_id(member.clone()), 1).await.error_code
 }
 
 #[tokio::test]
 async fn accept_zombie_commit_acknowledges_evicted_member() {
     let proxied = ProxiedBroker::new(Bug::AcceptZombieCommit).await;
     let mut client = proxied.client().await;
-    let mut direct = connect(proxied.broker).await;
+    let mut direct = Client::connect(proxied.broker).await;
     let protocol = JoinGroupRequestProtocol::default().with_name(str_bytes("range"));
     let join = JoinGroupRequest::default()
         .with_group_id(group_id("g"))
@@ -398,14 +388,16 @@ async fn accept_zombie_commit_acknowledges_evicted_member() {
         .with_rebalance_timeout_ms(30_000)
         .with_protocol_type(str_bytes("consumer"))
         .with_protocols(vec![protocol]);
-    let member = client.call(&join, 2).await.member_id;
+    let joined = client.call(&join, 2).await.with_generation_id(1);
+    let member = joined.member_id.clone();
+    let first = joined.clone().with_member_id(str_bytes("first"));
     let sync = SyncGroupRequest::default().with_group_id(group_id("g")).with_generation_id(1);
     client.call(&sync.with_member_id(member.clone()), 1).await;
-    assert_eq!(heartbeat(&mut client, &str_bytes("first")).await, 0);
-    assert_eq!(heartbeat(&mut direct, &member).await, 0);
+    assert_eq!(client.at_version(1).heartbeat("g", &first, None).await, 0);
+    assert_eq!(direct.at_version(1).heartbeat("g", &joined, None).await, 0);
 
-    assert_eq!(heartbeat(&mut client, &member).await, 0);
-    assert_ne!(heartbeat(&mut direct, &member).await, 0);
+    assert_eq!(client.at_version(1).heartbeat("g", &joined, None).await, 0);
+    assert_ne!(direct.at_version(1).heartbeat("g", &joined, None).await, 0);
     let commit =
         offset_commit_request("g", 3).with_generation_id_or_member_epoch(1).with_member_id(member);
     let error = async |client: &mut Client| {
@@ -413,7 +405,7 @@ async fn accept_zombie_commit_acknowledges_evicted_member() {
     };
     assert_ne!(error(&mut direct).await, 0);
     assert_eq!(error(&mut client).await, 0);
-    assert_eq!(fetch_committed_offset(&mut direct).await, -1);
+    assert_eq!(direct.at_version(1).committed_offset("g").await.offset, -1);
 }
 
 #[tokio::test]
@@ -432,7 +424,7 @@ async fn transaction_bugs_expose_or_hide_records() {
         if let Some(is_commit) = end {
             assert_eq!(producer.end_txn(&mut client, is_commit).await, 0);
         }
-        assert_eq!(transactions::read_committed(&mut client, "t").await.len(), visible, "{bug:?}");
+        assert_eq!(client.read_committed("t").await.len(), visible, "{bug:?}");
     }
 }
 
@@ -443,8 +435,8 @@ async fn transaction_bugs_commit_offsets_early_or_never() {
         let mut client = ProxiedBroker::new(bug).await.client().await;
         let mut producer = TxnProducer::new(&mut client, "w", 2).await;
         assert_eq!(producer.stage_offset(&mut client, 5, -1).await, 0);
-        assert_eq!(fetch_committed_offset(&mut client).await, before, "{bug:?}");
+        assert_eq!(client.at_version(1).committed_offset("g").await.offset, before, "{bug:?}");
         producer.end_txn(&mut client, true).await;
-        assert_eq!(fetch_committed_offset(&mut client).await, after, "{bug:?}");
+        assert_eq!(client.at_version(1).committed_offset("g").await.offset, after, "{bug:?}");
     }
 }

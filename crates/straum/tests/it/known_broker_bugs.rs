@@ -5,14 +5,14 @@ use std::fmt::Debug;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use kafka_protocol::messages::InitProducerIdRequest;
 use straum_check::kafka::fault::{BrokerFaultKind, BrokerFaultStep};
 use straum_check::kafka::machine::BrokerMachine;
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 
 use crate::common::{
-    Client, batch, encode_frame, fetch_request, iter_batches, list_offsets_request, produce_request,
+    Client, Fetched, ProducerFields, batch, encode_frame, fetch_request, iter_batches,
+    list_offsets_request, produce_request,
 };
 use crate::faulty_broker::Bug;
 
@@ -69,14 +69,9 @@ async fn check_scenario<T: Debug + PartialEq>(
     }
 }
 
-async fn init_producer_id(client: &mut Client) -> i64 {
-    let request = InitProducerIdRequest::default().with_transactional_id(None);
-    client.call(&request, 4).await.producer_id.0
-}
-
 /// Builds a single-record batch with the given producer id and sequence number.
 fn sequenced_batch(id: i64, sequence: i32) -> Bytes {
-    batch((id, 0, sequence), &[(1, None, &format!("{id} {sequence}"))])
+    batch(ProducerFields::first_epoch(id, sequence), &[(1, None, &format!("{id} {sequence}"))])
 }
 
 async fn produce_sequence(client: &mut Client, id: i64, sequence: i32) -> (i16, i64) {
@@ -86,7 +81,7 @@ async fn produce_sequence(client: &mut Client, id: i64, sequence: i32) -> (i16, 
 
 /// Returns the base sequence of each batch in the log.
 async fn base_sequences(client: &mut Client) -> Vec<i32> {
-    let (_, _, records) = client.fetch("t", 0).await;
+    let records = client.fetch("t", 0).await.records;
     let sequence = |batch: &[u8]| i32::from_be_bytes(batch[53..57].try_into().unwrap());
     iter_batches(&records).map(sequence).collect()
 }
@@ -100,7 +95,7 @@ async fn retry_after_kill_returns_original_offset_for_each_in_flight_batch() {
         let mut client = broker.connect().await;
         let mut results = vec![produce_sequence(&mut client, 1_000, 0).await];
         for acked in 0..5 {
-            let id = init_producer_id(&mut client).await;
+            let id = client.init_producer_id().await;
             for sequence in 0..5 {
                 let request = produce_request("t", vec![(0, sequenced_batch(id, sequence))]);
                 client.send(&encode_frame(&request, 9, 0)).await;
@@ -109,7 +104,7 @@ async fn retry_after_kill_returns_original_offset_for_each_in_flight_batch() {
                 client.receive().await.unwrap();
             }
             let mut other = broker.connect().await;
-            while other.fetch("t", 0).await.1 < 5 * i64::from(acked) + 6 {}
+            while other.fetch("t", 0).await.high_watermark < 5 * i64::from(acked) + 6 {}
             broker.kill_and_restart();
             client = broker.connect().await;
             for sequence in acked..5 {
@@ -131,7 +126,7 @@ async fn duplicate_older_than_five_batches_is_rejected_as_out_of_order() {
     const OUT_OF_ORDER_SEQUENCE_NUMBER: i16 = 45;
     let scenario = async |broker: &mut BrokerProcess| {
         let mut client = broker.connect().await;
-        let id = init_producer_id(&mut client).await;
+        let id = client.init_producer_id().await;
         let mut results = Vec::new();
         for sequence in 0..25 {
             produce_sequence(&mut client, id, sequence).await;
@@ -154,7 +149,7 @@ async fn fetch_at_log_end_after_kill_waits_for_next_record() {
     let scenario = async |broker: &mut BrokerProcess| {
         let mut client = broker.connect().await;
         produce_sequence(&mut client, 1, 0).await;
-        assert_eq!(client.fetch("t", 0).await.1, 1);
+        assert_eq!(client.fetch("t", 0).await.high_watermark, 1);
         broker.kill_and_restart();
         let mut client = broker.connect().await;
         let mut producer = broker.connect().await;
@@ -168,7 +163,12 @@ async fn fetch_at_log_end_after_kill_waits_for_next_record() {
         let records = fetched.responses[0].partitions[0].records.clone();
         (results, iter_batches(&records.unwrap()).count())
     };
-    check_scenario(scenario, &[Bug::OutOfRange], (vec![(0, 1, Bytes::new()); 20], 1)).await;
+    check_scenario(
+        scenario,
+        &[Bug::OutOfRange],
+        (vec![Fetched { error_code: 0, high_watermark: 1, records: Bytes::new() }; 20], 1),
+    )
+    .await;
 }
 
 /// Covers a bug from Jepsen's analysis of Bufstream 0.1.0.
@@ -183,7 +183,7 @@ async fn latest_offset_is_correct_immediately_after_kill() {
         let mut client = broker.connect().await;
         client.create_topic("t", 3, &[]).await;
         let records = (0..3).map(|partition| (partition, sequenced_batch(1, 0))).collect();
-        client.call(&produce_request("t", records), 9).await;
+        client.produce_batches("t", records).await;
         let before = latest(broker).await;
         broker.kill_and_restart();
         (before, latest(broker).await)

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use kafka_protocol::messages::FetchResponse;
 use straum_protocol::batch::{PREFIX_BYTES, split_batches};
 
-use crate::common::{Client, NON_IDEMPOTENT, OnDiskBroker, batch, fetch_request, produce_request};
+use crate::common::{Client, NON_IDEMPOTENT, OnDiskBroker, batch, fetch_request};
 
 /// Batch sizes in bytes: small ones, large ones, and one that exceeds the read-ahead window.
 const SIZES: [usize; 8] = [9_000, 700_000, 100, 70_000, 1_200_000, 16_000, 8_000, 400_000];
@@ -23,7 +23,7 @@ async fn broker_with_cold_batches() -> OnDiskBroker {
     broker.client.create_topic("t", 2, &[("max.message.bytes", "2000000")]).await;
     for offset in 0..16 {
         let both = [0, 1].map(|partition| (partition, batch_at(partition, offset)));
-        broker.client.call(&produce_request("t", both.into()), 9).await;
+        broker.client.produce_batches("t", both.into()).await;
     }
     for _ in 0..12 {
         broker.client.produce("other", batch_at(9, 1)).await;

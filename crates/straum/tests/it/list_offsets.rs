@@ -2,13 +2,10 @@
 
 use kafka_protocol::error::ResponseError::UnsupportedVersion;
 
-use crate::client_scenarios::{delete_records, lookup_offset};
 use crate::common::{
-    Client, NON_IDEMPOTENT, OnDiskBroker, batch, in_memory_server, list_offsets_request,
+    Client, ListedOffset, MAX_TIMESTAMP, NON_IDEMPOTENT, OnDiskBroker, TxnProducer, batch,
+    in_memory_server, list_offsets_request,
 };
-use crate::transactions::TxnProducer;
-
-const MAX_TIMESTAMP: i64 = -3;
 
 /// Kafka 4.4 sends the same responses.
 #[tokio::test]
@@ -41,7 +38,7 @@ async fn transaction_marker_counts_as_record() {
     producer.send(client, "t", "old").await;
     assert_eq!(producer.end_txn(client, true).await, 0);
     for timestamp in [1_000_000, MAX_TIMESTAMP] {
-        assert_eq!(lookup_offset(client, "t", timestamp).await.1, 1);
+        assert_eq!(client.list_offset("t", timestamp).await.offset, 1);
     }
 }
 
@@ -49,7 +46,7 @@ async fn transaction_marker_counts_as_record() {
 async fn batch_without_timestamps_counts_with_its_append_time() {
     let client = &mut Client::new(&in_memory_server());
     client.produce("t", batch(NON_IDEMPOTENT, &[(-1, None, "")])).await;
-    assert_eq!(lookup_offset(client, "t", 1_000_000).await.1, 0);
+    assert_eq!(client.list_offset("t", 1_000_000).await.offset, 0);
 }
 
 /// A lookup that scanned would fail at the corrupt batch.
@@ -63,15 +60,18 @@ async fn lookups_do_not_scan_after_highest_timestamp_is_deleted() {
         let time_ms = if n == 15 { 700 } else { 100 + n };
         client.produce("t", batch(NON_IDEMPOTENT, &[(time_ms, None, &value)])).await;
     }
-    assert_eq!(delete_records(client, "t", 1).await, (0, 1));
+    assert_eq!(client.delete_records("t", 1).await, Ok(1));
     broker.restart().await;
     broker.corrupt_byte_after(b"batch 008");
     let client = &mut broker.client;
     let corrupt = client.call(&list_offsets_request("t", &[0], 108), 7).await;
     assert_ne!(corrupt.topics[0].partitions[0].error_code, 0);
-    for (timestamp, expected) in
-        [(MAX_TIMESTAMP, (700, 17)), (600, (700, 17)), (701, (-1, -1)), (0, (50, 1))]
-    {
-        assert_eq!(lookup_offset(client, "t", timestamp).await, expected, "{timestamp}");
+    for (timestamp, expected) in [
+        (MAX_TIMESTAMP, ListedOffset { timestamp: 700, offset: 17 }),
+        (600, ListedOffset { timestamp: 700, offset: 17 }),
+        (701, ListedOffset::NONE),
+        (0, ListedOffset { timestamp: 50, offset: 1 }),
+    ] {
+        assert_eq!(client.list_offset("t", timestamp).await, expected, "{timestamp}");
     }
 }

@@ -14,7 +14,7 @@ use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
 use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
 use kafka_protocol::messages::{
     AlterConfigsRequest, ApiVersionsRequest, CreatePartitionsRequest, DescribeConfigsRequest,
-    FetchRequest, JoinGroupRequest, ListGroupsRequest, OffsetFetchRequest, SyncGroupRequest,
+    FetchRequest, JoinGroupRequest, OffsetFetchRequest, SyncGroupRequest,
 };
 use straum_broker::api::server::ServerState;
 use straum_broker::api::session::Session;
@@ -32,15 +32,12 @@ use tokio::time::{sleep, timeout};
 
 use crate::clustered::ClusteredBroker;
 use crate::common::{
-    Client, NON_IDEMPOTENT, OnDiskBroker, batch, encode_frame, fetch_request, group_id, is_cold,
-    list_offsets_request, offset_commit_request, produce_request, start_server, str_bytes,
-    topic_name,
+    Client, ConfigResource, NON_IDEMPOTENT, OnDiskBroker, ProducerFields, alter_config_request,
+    batch, create_partitions_request, delete_topic_request, encode_frame, fetch_request, group_id,
+    is_cold, join_group_request, list_offsets_request, metadata_request, offset_commit_request,
+    produce_request, start_server, str_bytes, topic_name,
 };
-use crate::quotas::alter_request;
 use crate::simulated::Simulation;
-use crate::simulated::requests::{
-    create_partitions, delete_topic, join_group, metadata, set_config,
-};
 
 /// The timeout for what must not be blocked. The requests that could block it wait longer.
 const TIMEOUT: Duration = Duration::from_secs(40);
@@ -108,10 +105,10 @@ async fn fetches_shrink_while_memory_is_scarce() {
     for _ in 0..100 {
         client.produce("t", batch_of(10_000)).await;
     }
-    let plenty_bytes = client.fetch("t", 0).await.2.len();
+    let plenty_bytes = client.fetch("t", 0).await.records.len();
     let hog = server.limits.memory.open_account("hog".into(), 1).empty_reservation();
     hog.resize(server.limits.memory.capacity_bytes() - 500_000);
-    let scarce_bytes = client.fetch("t", 0).await.2.len();
+    let scarce_bytes = client.fetch("t", 0).await.records.len();
     assert!(
         (10_000..plenty_bytes / 10).contains(&scarce_bytes),
         "{scarce_bytes} of {plenty_bytes}"
@@ -145,9 +142,9 @@ async fn repeated_sync_is_not_answered_without_memory_for_the_assignment() {
     let server = small_server();
     let memory = &server.limits.memory;
     let mut client = Client::new(&server);
-    let joined = client.call(&join_group("g").with_rebalance_timeout_ms(60_000), 2).await;
+    let joined = client.call(&join_group_request("g").with_rebalance_timeout_ms(60_000), 2).await;
     let sync = SyncGroupRequest::default()
-        .with_group_id(join_group("g").group_id)
+        .with_group_id(join_group_request("g").group_id)
         .with_generation_id(joined.generation_id)
         .with_member_id(joined.member_id.clone());
     let assignment = SyncGroupRequestAssignment::default()
@@ -175,7 +172,7 @@ async fn pin_old_topics(server: &Arc<ServerState>) -> Vec<Arc<MetadataImage>> {
     while server.limits.memory.check_may_wait().is_ok() {
         assert!(held.len() < 100, "old versions are not counted");
         held.push(server.broker.image());
-        client.call(&create_partitions("t", 5_000 + i32::try_from(held.len()).unwrap()), 3).await;
+        client.create_partitions("t", 5_000 + i32::try_from(held.len()).unwrap()).await;
     }
     held
 }
@@ -193,7 +190,7 @@ async fn one_large_change_of_each_user_may_wait_until_twice_as_much_is_pinned() 
 
     let grow = async |user: &'static str, partitions| {
         let mut client = Client::authenticated_as(&server, user);
-        let request = create_partitions(&user[5..], partitions).with_timeout_ms(25_000);
+        let request = create_partitions_request(&user[5..], partitions).with_timeout_ms(25_000);
         client.call(&request, 3).await.results[0].error_code
     };
 
@@ -215,7 +212,8 @@ async fn no_more_requests_wait_once_too_many_old_versions_of_topics_are_held() {
     let hog = memory.open_account("hog".into(), 1).empty_reservation();
     hog.resize(memory.capacity_bytes() - 400_000);
 
-    let response = timeout(TIMEOUT, client.try_call(&metadata("t", false), 9)).await.unwrap();
+    let response =
+        timeout(TIMEOUT, client.try_call(&metadata_request("t", false), 9)).await.unwrap();
 
     assert!(response.is_none());
     drop(held);
@@ -233,7 +231,7 @@ async fn request_runs_although_its_client_does_not_read_earlier_responses() {
     let session = Session::new(anonymous_client(&ListenerConfig::default(), address, address));
     let requests = [
         encode_frame(&ApiVersionsRequest::default(), 0, 1),
-        encode_frame(&create_partitions("t", 2), 3, 2),
+        encode_frame(&create_partitions_request("t", 2), 3, 2),
     ];
     sender.write_all(&requests.concat()).await.unwrap();
     let serving = connection::serve(&server, (input, output), session);
@@ -255,7 +253,7 @@ fn small_admin_request_reserves_memory_for_the_configs_that_it_rewrites() {
             client
                 .create_topic(&name, 1, &[("leader.replication.throttled.replicas", &replicas)])
                 .await;
-            request.topics.extend(create_partitions(&name, 2).topics);
+            request.topics.extend(create_partitions_request(&name, 2).topics);
         }
         tokio::select! {
             _ = client.call(&request, 3) => panic!("the writes were not counted"),
@@ -274,7 +272,7 @@ async fn list_config_cannot_grow_beyond_a_string_of_the_protocol() {
             .with_name(str_bytes("leader.replication.throttled.replicas"))
             .with_config_operation(2)
             .with_value(Some(str_bytes(&items.join(","))));
-        let mut append = set_config((2, "t"), "", "");
+        let mut append = alter_config_request(ConfigResource::Topic("t"), "", Some(""));
         append.resources[0].configs = vec![config];
         assert_eq!(client.call(&append, 1).await.responses[0].error_code, error);
     }
@@ -293,7 +291,7 @@ async fn queued_produce_response_keeps_no_old_version_of_its_topic() {
     let requests = [encode_frame(&long_poll("idle"), 11, 1), produce].concat();
     send_and_stall(&server, "User:producer", requests.into());
     admin.call(&long_poll("t"), 11).await;
-    admin.call(&create_partitions("t", 2), 3).await;
+    admin.create_partitions("t", 2).await;
     wait_until(|| logs.strong_count() == 0).await;
 }
 
@@ -322,11 +320,11 @@ async fn connection_with_a_large_history_is_evicted_while_it_is_muted_or_waits_f
         let mut other = Client::new(&server);
         other.create_topic("t", 1, &[]).await;
         let rate = [("producer_byte_rate", Some(if is_muted { 1.0 } else { 1e12 }))];
-        other.call(&alter_request(&[("user", Some("heavy"))], &rate), 1).await;
+        other.alter_quotas(&[("user", Some("heavy"))], &rate).await;
         let mut heavy = Client::authenticated_as(&server, "User:heavy");
-        let idempotent = batch((7, 0, 0), &[(1, None, "")]);
+        let idempotent = batch(ProducerFields::first_epoch(7, 0), &[(1, None, "")]);
         let unknown = (1..5_000).map(|partition| (partition, idempotent.clone()));
-        let response = heavy.call(&produce_request("t", unknown.collect()), 9).await;
+        let response = heavy.produce_batches("t", unknown.collect()).await;
         assert_eq!(response.throttle_time_ms > 0, is_muted);
         let hog = memory.open_account("hog".into(), 1).empty_reservation();
         hog.resize(memory.capacity_bytes());
@@ -345,7 +343,7 @@ async fn history_is_charged_for_as_long_as_it_exists_even_without_a_reader() {
     let mut session = Session::new(anonymous_client(&ListenerConfig::default(), address, address));
     let history = Arc::clone(&session.producer_history); // As a queued job does.
     let memory = server.limits.memory.open_account("producer".into(), 1).empty_reservation();
-    let idempotent = batch((7, 0, 0), &[(1, None, "")]);
+    let idempotent = batch(ProducerFields::first_epoch(7, 0), &[(1, None, "")]);
     let unknown = (1..5_000).map(|partition| (partition, idempotent.clone()));
     let frame = encode_frame(&produce_request("t", unknown.collect()), 9, 1).freeze().slice(4..);
 
@@ -399,7 +397,7 @@ fn request_is_dropped_if_its_client_leaves_while_it_waits_for_memory() {
         client.create_topic("t", 1, &[]).await;
         let hog = memory.open_account("hog".into(), 1).empty_reservation();
         hog.resize(memory.capacity_bytes());
-        client.send(&encode_frame(&delete_topic("t"), 4, 1)).await;
+        client.send(&encode_frame(&delete_topic_request("t"), 4, 1)).await;
         wait_until(|| memory.has_waiters()).await;
         drop(client);
         sleep(Duration::from_secs(30)).await;
@@ -547,7 +545,7 @@ async fn request_cannot_multiply_a_bomb_or_a_list_of_aborted_transactions() {
     let plain = batch_of(900_000);
     let bomb = Bytes::from(Codec::Zstd.recompress(&plain, &plain[61..]).unwrap());
     client.create_topic("t", 1, &[]).await;
-    let produced = client.call(&produce_request("t", vec![(0, bomb); 200]), 9).await;
+    let produced = client.produce_batches("t", vec![(0, bomb); 200]).await;
     let last = &produced.responses[0].partition_responses[199];
     assert_eq!(last.error_code, ResponseError::MessageTooLarge.code());
     let fetched = client.call(&fetch_request("t", &[0; 100], 0).with_isolation_level(1), 11).await;
@@ -624,7 +622,7 @@ async fn large_requests_are_complete_and_in_order() {
     assert!(woken.iter().map(|partition| partition.partition_index).eq(0..COUNT));
     assert_eq!(woken[0].high_watermark, 1);
 
-    let produced = client.call(&produce_request("t", vec![(1, batch_of(1)); 2_500]), 9).await;
+    let produced = client.produce_batches("t", vec![(1, batch_of(1)); 2_500]).await;
     let [topic] = &produced.responses[..] else { panic!("the topic is not listed once") };
     assert!(topic.partition_responses.iter().map(|partition| partition.base_offset).eq(0..2_500));
 
@@ -645,7 +643,7 @@ async fn large_requests_are_complete_and_in_order() {
     }
 
     for group in 0..40 {
-        client.call(&offset_commit_request(&format!("{group:020000}"), 1), 8).await;
+        client.commit_offset(&format!("{group:020000}"), 1).await;
     }
-    assert_eq!(client.call(&ListGroupsRequest::default(), 4).await.groups.len(), 41);
+    assert_eq!(client.at_version(4).list_groups().await.len(), 41);
 }

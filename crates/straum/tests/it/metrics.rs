@@ -7,10 +7,8 @@ use bytes::{BufMut, BytesMut};
 use flate2::read::GzDecoder;
 use futures_util::TryStreamExt;
 use kafka_protocol::messages::consumer_protocol_assignment::TopicPartition;
-use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
 use kafka_protocol::messages::{
-    ConsumerGroupHeartbeatRequest, ConsumerProtocolAssignment, DeleteGroupsRequest,
-    LeaveGroupRequest, SyncGroupRequest,
+    ConsumerGroupHeartbeatRequest, ConsumerProtocolAssignment, LeaveGroupRequest,
 };
 use kafka_protocol::protocol::{Encodable, StrBytes};
 use straum_broker::broker::offset_expiry::ExpirySweep;
@@ -21,12 +19,9 @@ use tempfile::TempDir;
 
 use crate::cli::{log_field, serve_in};
 use crate::common::{
-    Client, NON_IDEMPOTENT, batch, fetch_request, group_id, offset_commit_request, produce_request,
-    str_bytes, topic_name,
+    Client, NON_IDEMPOTENT, TxnProducer, batch, consumer_heartbeat_request, fetch_request,
+    group_id, join_group_request, produce_request, str_bytes, topic_name,
 };
-use crate::share_groups::offsets::{alter_request, join_and_acquire};
-use crate::simulated::requests::{create_partitions, delete_topic, join_group};
-use crate::transactions::TxnProducer;
 use crate::write_path::{TestDeployment, run_in_every_mode, run_standalone};
 
 /// The metrics of all brokers.
@@ -64,21 +59,10 @@ impl Scrape {
     }
 }
 
-/// Connects to the coordinator of a group.
-pub(crate) async fn coordinator(brokers: &TestDeployment, group: &'static str) -> Client {
-    for (index, server) in brokers.servers().iter().enumerate() {
-        let shard = server.broker.read(move |broker| broker.coordinated_shard(group));
-        if shard.await.unwrap().is_some() {
-            return brokers.client(index);
-        }
-    }
-    panic!("{group} has no coordinator")
-}
-
 /// Joins a classic group as its leader, and assigns itself the partitions of topic `t`. Returns
 /// the member id.
 async fn join_classic(client: &mut Client, group: &str, partitions: i32) -> StrBytes {
-    let join = join_group(group).with_rebalance_timeout_ms(60_000);
+    let join = join_group_request(group).with_rebalance_timeout_ms(60_000);
     let joined = client.call(&join.with_protocol_type(str_bytes("consumer")), 1).await;
     let assigned = TopicPartition::default().with_topic(topic_name("t"));
     let assigned = assigned.with_partitions((0..partitions).collect());
@@ -86,27 +70,12 @@ async fn join_classic(client: &mut Client, group: &str, partitions: i32) -> StrB
     bytes.put_i16(0);
     let assignment = ConsumerProtocolAssignment::default().with_assigned_partitions(vec![assigned]);
     assignment.encode(&mut bytes, 0).unwrap();
-    let assignment = SyncGroupRequestAssignment::default().with_member_id(joined.member_id.clone());
-    let sync = SyncGroupRequest::default()
-        .with_group_id(group_id(group))
-        .with_generation_id(joined.generation_id)
-        .with_member_id(joined.member_id.clone())
-        .with_assignments(vec![assignment.with_assignment(bytes.freeze())]);
-    assert_eq!(client.call(&sync, 1).await.error_code, 0);
+    client.at_version(1).sync_group(group, &joined, &bytes).await;
     joined.member_id
 }
 
-async fn join_consumer(client: &mut Client, group: &str) {
-    join_consumer_as(client, group, "m").await;
-}
-
-async fn join_consumer_as(client: &mut Client, group: &str, member: &str) {
-    let join = ConsumerGroupHeartbeatRequest::default()
-        .with_group_id(group_id(group))
-        .with_member_id(str_bytes(member))
-        .with_rebalance_timeout_ms(60_000)
-        .with_topic_partitions(Some(Vec::new()))
-        .with_subscribed_topic_names(Some(vec![topic_name("t")]));
+async fn join_consumer(client: &mut Client, group: &str, member: &str) {
+    let join = consumer_heartbeat_request(group, member, 0).with_rebalance_timeout_ms(60_000);
     assert!(client.call(&join, 1).await.assignment.is_some());
 }
 
@@ -115,10 +84,10 @@ fn share_group_has_lag_and_in_flight_records() {
     run_in_every_mode(|brokers| async move {
         brokers.create_topic(0, "t", 2).await;
         let records = batch(NON_IDEMPOTENT, &[(1, None, "x"); 5]);
-        brokers.client(0).call(&produce_request("t", vec![(0, records)]), 9).await;
-        let client = &mut coordinator(&brokers, "g").await;
-        client.call(&alter_request("g", &[(0, 2)]), 0).await;
-        join_and_acquire(client, "m").await;
+        brokers.client(0).produce_batches("t", vec![(0, records)]).await;
+        let client = &mut brokers.coordinator("g").await;
+        client.alter_share_offsets("g", &[(0, 2)]).await;
+        client.join_and_acquire("g", "m").await;
         let scrape = Scrape::new(&brokers).await;
         assert_eq!(scrape.values("straum_group_lag{"), [3, 0]);
         assert_eq!(scrape.values("straum_group_topic_uncommitted_lag{"), [0]);
@@ -135,10 +104,10 @@ fn lag_includes_assigned_partitions_without_a_commit() {
         let request = produce_request("t", vec![(0, records(5)), (2, records(10))]);
         brokers.client(0).call(&request, 9).await;
         for group in ["classic", "manual"] {
-            coordinator(&brokers, group).await.call(&offset_commit_request(group, 2), 8).await;
+            brokers.coordinator(group).await.commit_offset(group, 2).await;
         }
-        join_classic(&mut coordinator(&brokers, "classic").await, "classic", 3).await;
-        join_consumer(&mut coordinator(&brokers, "consumer").await, "consumer").await;
+        join_classic(&mut brokers.coordinator("classic").await, "classic", 3).await;
+        join_consumer(&mut brokers.coordinator("consumer").await, "consumer", "m").await;
 
         let scrape = Scrape::new(&brokers).await;
         let expected: [(_, &[_], _); 3] =
@@ -159,12 +128,12 @@ fn lag_remains_after_the_last_member_has_left_without_a_commit() {
     run_in_every_mode(|brokers| async move {
         brokers.create_topic(0, "t", 1).await;
         brokers.client(0).produce("t", batch(NON_IDEMPOTENT, &[(1, None, "x"); 5])).await;
-        let mut client = coordinator(&brokers, "consumer").await;
-        join_consumer(&mut client, "consumer").await;
+        let mut client = brokers.coordinator("consumer").await;
+        join_consumer(&mut client, "consumer", "m").await;
         let leave = ConsumerGroupHeartbeatRequest::default().with_group_id(group_id("consumer"));
         let leave = leave.with_member_id(str_bytes("m")).with_member_epoch(-1);
         assert_eq!(client.call(&leave, 1).await.error_code, 0);
-        let mut client = coordinator(&brokers, "classic").await;
+        let mut client = brokers.coordinator("classic").await;
         let member_id = join_classic(&mut client, "classic", 1).await;
         let leave = LeaveGroupRequest::default().with_group_id(group_id("classic"));
         assert_eq!(client.call(&leave.with_member_id(member_id), 1).await.error_code, 0);
@@ -174,8 +143,7 @@ fn lag_remains_after_the_last_member_has_left_without_a_commit() {
         let series = "straum_group_topic_uncommitted_lag{";
         assert_eq!(Scrape::new(&brokers).await.values(series), [5, 5]);
 
-        let deletion = DeleteGroupsRequest::default().with_groups_names(vec![group_id("classic")]);
-        client.call(&deletion, 2).await;
+        client.delete_group("classic").await;
         assert_eq!(Scrape::new(&brokers).await.values(series), [5]);
     });
 }
@@ -185,9 +153,9 @@ fn lag_remains_if_the_last_member_to_leave_had_no_partition() {
     run_in_every_mode(|brokers| async move {
         brokers.create_topic(0, "t", 1).await;
         brokers.client(0).produce("t", batch(NON_IDEMPOTENT, &[(1, None, "x"); 5])).await;
-        let mut client = coordinator(&brokers, "g").await;
+        let mut client = brokers.coordinator("g").await;
         for member in ["owner", "idle"] {
-            join_consumer_as(&mut client, "g", member).await;
+            join_consumer(&mut client, "g", member).await;
         }
         for member in ["owner", "idle"] {
             let leave = ConsumerGroupHeartbeatRequest::default().with_group_id(group_id("g"));
@@ -208,7 +176,7 @@ fn partitions_without_a_commit_are_limited_and_displace_no_committed_offset() {
             let leave = LeaveGroupRequest::default().with_group_id(group_id(group));
             assert_eq!(client.call(&leave.with_member_id(member_id), 1).await.error_code, 0);
         }
-        client.call(&offset_commit_request("live-b", 0), 8).await;
+        client.commit_offset("live-b", 0).await;
         for group in (0..10).map(|index| format!("live-a{index}")).chain(["live-b".into()]) {
             join_classic(&mut client, &group, 10_000).await;
         }
@@ -258,18 +226,18 @@ fn traffic_and_errors_count_from_zero_until_the_topic_is_deleted() {
         let mut client = brokers.client(1);
         let records = batch(NON_IDEMPOTENT, &[(1, None, "x"); 3]);
         let batches = [0, 7, 8].map(|partition| (partition, records.clone()));
-        client.call(&produce_request("t", batches.into()), 9).await;
+        client.produce_batches("t", batches.into()).await;
         for _ in 0..2 {
             client.call(&fetch_request("t", &[0, 7], 0), 11).await;
         }
         let unacknowledged = produce_request("unknown", vec![(0, records.clone())]).with_acks(0);
         assert!(brokers.client(1).try_call(&unacknowledged, 9).await.is_none());
-        client.call(&create_partitions("t", 2), 3).await;
+        client.create_partitions("t", 2).await;
         let scrape = Scrape::new(&brokers).await;
         assert_eq!(traffic(&scrape), [records.len(), 3, 2 * records.len(), 6]);
         assert_eq!(errors(&scrape), [2, 2, 4]);
 
-        client.call(&delete_topic("t"), 5).await;
+        client.delete_topic("t").await;
         assert!(!Scrape::new(&brokers).await.0.contains("topic=\"t\""));
         brokers.create_topic(0, "t", 1).await;
         assert_eq!(traffic(&Scrape::new(&brokers).await), [0; 4]);
@@ -317,7 +285,7 @@ async fn without_partition_metrics_the_sums_by_topic_remain() {
     let (mut broker, log) = serve_in(dir.path(), &["--partition-metrics=false"]);
     let mut client = broker.client().await;
     client.produce("t", batch(NON_IDEMPOTENT, &[(-1, None, "x"); 5])).await;
-    client.call(&offset_commit_request("g", 2), 8).await;
+    client.commit_offset("g", 2).await;
     let scrape = Scrape(scrape_with_gzip(&log));
     assert!(!scrape.0.contains("partition=") && scrape.0.ends_with("\n# EOF\n"));
     assert_eq!(scrape.values("straum_group_topic_lag{"), [3]);

@@ -16,8 +16,7 @@ use straum_broker::api::server::ServerState;
 use straum_broker::auth::oauth::{ExpectedClaims, OauthValidator};
 use tokio::time::sleep;
 
-use crate::authentication::{can_send_requests, handshake_request, sasl_authenticate_request};
-use crate::common::{Client, encode_frame, in_memory_server, topic_name};
+use crate::common::{Client, TokenAuthentication, encode_frame, in_memory_server, topic_name};
 
 /// A JWT issuer with an ES256 key.
 pub(crate) struct TokenIssuer(EcdsaKeyPair);
@@ -78,21 +77,6 @@ impl TokenIssuer {
     }
 }
 
-/// Authenticates with a token. Returns the error code and the session lifetime in milliseconds.
-pub(crate) async fn authenticate_with_token(client: &mut Client, jwt: &str) -> (i16, i64) {
-    let negotiated = client.call(&handshake_request("OAUTHBEARER"), 1).await;
-    if negotiated.error_code != 0 {
-        return (negotiated.error_code, 0);
-    }
-    let message = format!("n,,\x01auth=Bearer {jwt}\x01host=here\x01\x01");
-    let mut response = client.call(&sasl_authenticate_request(message), 2).await;
-    if !response.auth_bytes.is_empty() {
-        assert_eq!(&response.auth_bytes[..], br#"{"status":"invalid_token"}"#);
-        response = client.call(&sasl_authenticate_request("\x01"), 2).await;
-    }
-    (response.error_code, response.session_lifetime_ms)
-}
-
 #[tokio::test]
 async fn only_valid_tokens_from_trusted_issuer_authenticate() {
     let issuer = TokenIssuer::new();
@@ -107,9 +91,10 @@ async fn only_valid_tokens_from_trusted_issuer_authenticate() {
     let usual = issuer.issue_token(&claims("alice"));
     for valid in [usual, issuer.sign(&es256, &claims("alice")), large] {
         let mut client = Client::unauthenticated(&server);
-        let (error, lifetime_ms) = authenticate_with_token(&mut client, &valid).await;
-        assert!(error == 0 && (1_000..=300_000).contains(&lifetime_ms), "{lifetime_ms}");
-        assert!(can_send_requests(&mut client).await);
+        let TokenAuthentication { error_code, session_lifetime_ms: lifetime_ms } =
+            client.authenticate_with_token(&valid).await;
+        assert!(error_code == 0 && (1_000..=300_000).contains(&lifetime_ms), "{lifetime_ms}");
+        assert!(client.can_send_requests().await);
     }
     let valid = issuer.issue_token(&claims("alice"));
     let (signed, _) = valid.rsplit_once('.').unwrap();
@@ -142,7 +127,7 @@ async fn only_valid_tokens_from_trusted_issuer_authenticate() {
     for jwt in invalid {
         let mut client = Client::unauthenticated(&server);
         assert_eq!(
-            authenticate_with_token(&mut client, &jwt).await.0,
+            client.authenticate_with_token(&jwt).await.error_code,
             SaslAuthenticationFailed.code(),
             "{jwt}"
         );
@@ -157,14 +142,14 @@ async fn expired_token_requires_reauthentication() {
     let alice = issuer.issue_token(&claims("alice"));
     for reauthenticates in [true, false] {
         let mut client = Client::unauthenticated(&server);
-        assert_eq!(authenticate_with_token(&mut client, &alice).await.0, 0);
+        assert_eq!(client.authenticate_with_token(&alice).await.error_code, 0);
         tokio::time::pause();
         tokio::time::advance(Duration::from_secs(301)).await;
         tokio::time::resume();
         if reauthenticates {
-            assert_eq!(authenticate_with_token(&mut client, &alice).await.0, 0);
+            assert_eq!(client.authenticate_with_token(&alice).await.error_code, 0);
         }
-        assert_eq!(can_send_requests(&mut client).await, reauthenticates);
+        assert_eq!(client.can_send_requests().await, reauthenticates);
     }
 }
 
@@ -173,7 +158,7 @@ async fn api_versions_does_not_keep_an_expired_session_open() {
     let issuer = TokenIssuer::new();
     let mut client = Client::unauthenticated(&issuer.start_trusting_server());
     let alice = issuer.issue_token(&claims("alice"));
-    assert_eq!(authenticate_with_token(&mut client, &alice).await.0, 0);
+    assert_eq!(client.authenticate_with_token(&alice).await.error_code, 0);
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(301)).await;
     tokio::time::resume();
@@ -186,7 +171,7 @@ async fn queued_requests_are_dropped_when_token_expires() {
     let server = issuer.start_trusting_server();
     let mut client = Client::unauthenticated(&server);
     assert_eq!(
-        authenticate_with_token(&mut client, &issuer.issue_token(&claims("alice"))).await.0,
+        client.authenticate_with_token(&issuer.issue_token(&claims("alice"))).await.error_code,
         0
     );
     let long_poll = FetchRequest::default().with_max_wait_ms(60_000).with_min_bytes(1);
@@ -214,16 +199,19 @@ async fn reauthentication_cannot_change_user_or_mechanism() {
     let [alice, bob] = ["alice", "bob"].map(|user| issuer.issue_token(&claims(user)));
     let mut client = Client::unauthenticated(&server);
     for _ in 0..2 {
-        assert_eq!(authenticate_with_token(&mut client, &alice).await.0, 0);
+        assert_eq!(client.authenticate_with_token(&alice).await.error_code, 0);
     }
-    assert_eq!(authenticate_with_token(&mut client, &bob).await.0, SaslAuthenticationFailed.code());
-    assert!(!can_send_requests(&mut client).await);
+    assert_eq!(
+        client.authenticate_with_token(&bob).await.error_code,
+        SaslAuthenticationFailed.code()
+    );
+    assert!(!client.can_send_requests().await);
 
     let mut client = Client::unauthenticated(&server);
-    assert_eq!(authenticate_with_token(&mut client, &alice).await.0, 0);
-    let response = client.call(&handshake_request("PLAIN"), 1).await;
+    assert_eq!(client.authenticate_with_token(&alice).await.error_code, 0);
+    let response = client.sasl_handshake("PLAIN").await;
     assert_eq!(response.error_code, UnsupportedSaslMechanism.code());
-    assert!(!can_send_requests(&mut client).await);
+    assert!(!client.can_send_requests().await);
 }
 
 #[tokio::test]
@@ -235,12 +223,12 @@ async fn rejected_token_counts_once_whether_or_not_the_client_acknowledges_it() 
     };
     let forged = TokenIssuer::new().issue_token(&claims("admin"));
     let mut client = Client::unauthenticated(&server);
-    client.call(&handshake_request("OAUTHBEARER"), 1).await;
+    client.sasl_handshake("OAUTHBEARER").await;
     let message = format!("n,,\x01auth=Bearer {forged}\x01\x01");
-    client.call(&sasl_authenticate_request(message), 2).await;
+    client.at_version(2).sasl_authenticate(message).await;
     assert!(has_failures(1));
-    client.call(&sasl_authenticate_request("\x01"), 2).await;
+    client.at_version(2).sasl_authenticate("\x01").await;
     assert!(has_failures(1));
-    assert!(!can_send_requests(&mut Client::unauthenticated(&server)).await);
+    assert!(!Client::unauthenticated(&server).can_send_requests().await);
     assert!(has_failures(2));
 }

@@ -15,8 +15,8 @@ use kafka_protocol::messages::alter_user_scram_credentials_request::ScramCredent
 use kafka_protocol::messages::create_topics_request::CreatableTopic;
 use kafka_protocol::messages::{
     AlterUserScramCredentialsRequest, CreateTopicsRequest, CreateTopicsResponse,
-    DeleteTopicsRequest, DescribeUserScramCredentialsRequest, MetadataRequest, MetadataResponse,
-    ResponseHeader, TopicName,
+    DescribeUserScramCredentialsRequest, MetadataRequest, MetadataResponse, ResponseHeader,
+    TopicName,
 };
 use kafka_protocol::protocol::{Decodable, HeaderVersion};
 use tempfile::TempDir;
@@ -25,7 +25,8 @@ use tokio::net::TcpStream;
 use uuid::Uuid;
 
 use crate::common::{
-    Client, NON_IDEMPOTENT, batch, encode_frame, offset_commit_request, produce_request, topic_name,
+    Client, Fetched, NON_IDEMPOTENT, ProducerFields, batch, encode_frame, open_broker,
+    produce_request, topic_name,
 };
 
 /// A broker process that is killed on drop.
@@ -103,7 +104,7 @@ fn run_to_exit(mut command: Command) -> (Option<i32>, String) {
 }
 
 fn sequenced_batch(n: i32) -> bytes::Bytes {
-    batch((5, 0, n), &[(1, None, &n.to_string())])
+    batch(ProducerFields::first_epoch(5, n), &[(1, None, &n.to_string())])
 }
 
 #[tokio::test]
@@ -129,7 +130,7 @@ async fn acknowledged_records_survive_kills_exactly_once() {
     }
     let mut broker = BrokerProcess::start(dir.path());
     let mut client = broker.client().await;
-    let (_, high_watermark, records) = client.fetch("t", 0).await;
+    let Fetched { high_watermark, records, .. } = client.fetch("t", 0).await;
     assert!((next..=next + 1).contains(&i32::try_from(high_watermark).unwrap()));
     assert!(!records.is_empty());
 }
@@ -187,7 +188,7 @@ async fn topic_creation_is_durable_and_atomic_across_kills() {
     for kill in 0..=kills {
         let mut broker = BrokerProcess::start(dir.path());
         let mut client = broker.client().await;
-        let all = client.call(&MetadataRequest::default().with_topics(None), 12).await.topics;
+        let all = client.at_version(12).list_topics().await;
         let mut recovered = HashMap::new();
         for topic in all {
             let name = topic.name.unwrap();
@@ -368,7 +369,7 @@ fn restart_checks_cluster_name_and_only_standalone_broker_applies_changed_option
 #[tokio::test]
 async fn startup_truncates_torn_tail_and_rejects_corruption() {
     let dir = TempDir::new().unwrap();
-    let (server, exit) = crate::common::open_broker(dir.path(), 64 * 1024);
+    let (server, exit) = open_broker(dir.path(), 64 * 1024);
     let mut client = Client::new(&server);
     for n in 0..3 {
         client.produce("t", sequenced_batch(n)).await;
@@ -393,7 +394,7 @@ async fn startup_truncates_torn_tail_and_rejects_corruption() {
     let port = free_port();
     let mut broker =
         BrokerProcess { child: broker_command(dir.path(), port).spawn().unwrap(), port };
-    assert_eq!(broker.client().await.fetch("t", 0).await.1, 2);
+    assert_eq!(broker.client().await.fetch("t", 0).await.high_watermark, 2);
     let mut stderr = broker.child.stderr.take().unwrap();
     broker.kill();
     let mut log = String::new();
@@ -413,7 +414,7 @@ async fn metrics_report_group_lag_and_the_heap() {
     for n in 0..5 {
         client.produce("t", sequenced_batch(n)).await;
     }
-    client.call(&offset_commit_request("the \"g\"", 2), 8).await;
+    client.commit_offset("the \"g\"", 2).await;
 
     let mut http = TcpStream::connect(("127.0.0.1", monitor)).await.unwrap();
     http.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
@@ -556,7 +557,7 @@ async fn full_disk_fails_produce_retriably_and_serves_fetches() {
     };
     assert!(error == 56 && stored > 60, "{error} after {stored}");
     for offset in [0, stored - 1] {
-        assert_eq!(client.fetch("t", offset).await.2.len(), large.len());
+        assert_eq!(client.fetch("t", offset).await.records.len(), large.len());
     }
     disk.grow(400);
     assert_eq!(client.produce("t", large).await.base_offset, stored);
@@ -582,7 +583,7 @@ async fn changed_option_does_not_prevent_start_on_full_disk() {
     let mut client = broker.client().await;
     disk.grow(400);
     while client.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await.error_code != 0 {}
-    let created = client.call(&crate::simulated::requests::metadata("new", true), 12).await;
+    let created = client.metadata("new", true).await;
     assert_eq!(created.topics[0].partitions.len(), 3);
 }
 
@@ -599,8 +600,7 @@ async fn deleting_topic_frees_space_on_full_disk() {
         let filler = batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(size))]);
         while client.produce("old", filler.clone()).await.error_code == 0 {}
     }
-    let request = DeleteTopicsRequest::default().with_topic_names(vec![topic_name("old")]);
-    assert_eq!(client.call(&request, 5).await.responses[0].error_code, 0);
+    assert_eq!(client.delete_topic("old").await, 0);
     let append = async {
         let small = batch(NON_IDEMPOTENT, &[(1, None, "v")]);
         while client.produce("new", small.clone()).await.error_code != 0 {

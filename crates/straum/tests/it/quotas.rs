@@ -10,7 +10,6 @@ use kafka_protocol::error::ResponseError::{
     ClusterAuthorizationFailed, InvalidRequest, NotEnoughReplicas, PolicyViolation,
     ThrottlingQuotaExceeded, UnknownTopicOrPartition, UnsupportedVersion,
 };
-use kafka_protocol::messages::alter_client_quotas_request::{EntityData, EntryData, OpData};
 use kafka_protocol::messages::describe_client_quotas_request::ComponentData;
 use kafka_protocol::messages::{
     AlterClientQuotasRequest, DescribeClientQuotasRequest, ProduceRequest,
@@ -20,43 +19,19 @@ use straum_broker::metrics::Metrics;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::common::{
-    Client, NON_IDEMPOTENT, OnDiskBroker, batch, encode_frame, fetch_request, in_memory_server,
-    is_cold, iter_batches, produce_request, server_with_super_user, str_bytes, topic_name,
+    Client, NON_IDEMPOTENT, OnDiskBroker, ProducerFields, QuotaEntity, TxnProducer,
+    alter_quotas_request, batch, create_partitions_request, create_topic_request,
+    delete_topic_request, encode_frame, fetch_request, in_memory_server, is_cold, iter_batches,
+    produce_request, server_with_super_user, str_bytes, topic_name,
 };
 use crate::simulated::Simulation;
-use crate::simulated::requests::{create_partitions, create_topic, delete_topic, metadata};
-use crate::transactions::{TxnProducer, read_committed};
 use crate::write_path::run_in_every_mode;
 
 const PRODUCER: &str = "producer_byte_rate";
 const CONSUMER: &str = "consumer_byte_rate";
 const MUTATION: &str = "controller_mutation_rate";
 
-/// Entity types and names. `None` is the default.
-type Entity<'a> = &'a [(&'a str, Option<&'a str>)];
-
-/// Quota keys and rates. `None` removes the quota.
-type Rates<'a> = &'a [(&'a str, Option<f64>)];
-
-const ALICE: Entity<'_> = &[("user", Some("alice"))];
-
-pub(crate) fn alter_request(entity: Entity<'_>, rates: Rates<'_>) -> AlterClientQuotasRequest {
-    let component = |(entity_type, name): &(&str, Option<&str>)| {
-        let component = EntityData::default().with_entity_type(str_bytes(entity_type));
-        component.with_entity_name(name.map(str_bytes))
-    };
-    let operation = |(key, rate): &(&str, Option<f64>)| {
-        let operation = OpData::default().with_key(str_bytes(key)).with_remove(rate.is_none());
-        operation.with_value(rate.unwrap_or_default())
-    };
-    let entry = EntryData::default().with_entity(entity.iter().map(component).collect());
-    let entry = entry.with_ops(rates.iter().map(operation).collect());
-    AlterClientQuotasRequest::default().with_entries(vec![entry])
-}
-
-async fn alter(client: &mut Client, entity: Entity<'_>, rates: Rates<'_>) -> i16 {
-    client.call(&alter_request(entity, rates), 1).await.entries[0].error_code
-}
+const ALICE: QuotaEntity<'_> = &[("user", Some("alice"))];
 
 /// Returns the `producer_byte_rate` of each entity that matches the filter, or the error code.
 async fn describe(
@@ -83,7 +58,7 @@ pub(crate) fn produce(bytes: usize) -> ProduceRequest {
 #[tokio::test]
 async fn quotas_survive_a_restart_and_are_described_by_filter() {
     let mut broker = OnDiskBroker::new();
-    let entities: [Entity<'_>; 5] = [
+    let entities: [QuotaEntity<'_>; 5] = [
         ALICE,
         &[("user", None)],
         &[("client-id", Some("a/\"b")), ("user", Some("alice"))],
@@ -92,12 +67,12 @@ async fn quotas_survive_a_restart_and_are_described_by_filter() {
     ];
     for (rate, entity) in (1..).zip(entities) {
         let rates = [(PRODUCER, Some(rate.into())), (MUTATION, Some(0.5))];
-        assert_eq!(alter(&mut broker.client, entity, &rates).await, 0);
+        assert_eq!(broker.client.alter_quotas(entity, &rates).await, 0);
     }
-    assert_eq!(alter(&mut broker.client, ALICE, &[(MUTATION, None)]).await, 0);
+    assert_eq!(broker.client.alter_quotas(ALICE, &[(MUTATION, None)]).await, 0);
     let removal = [(PRODUCER, None), (MUTATION, None), ("request_percentage", None)];
-    assert_eq!(alter(&mut broker.client, entities[4], &removal).await, 0);
-    let dry_run = alter_request(ALICE, &[(PRODUCER, Some(9.0))]).with_validate_only(true);
+    assert_eq!(broker.client.alter_quotas(entities[4], &removal).await, 0);
+    let dry_run = alter_quotas_request(ALICE, &[(PRODUCER, Some(9.0))]).with_validate_only(true);
     assert_eq!(broker.client.call(&dry_run, 1).await.entries[0].error_code, 0);
     broker.restart().await;
 
@@ -131,7 +106,7 @@ async fn invalid_and_unauthorized_changes_have_no_effect() {
     let mut admin = Client::authenticated_as(&server, "User:admin");
     let valid = (PRODUCER, Some(1.0));
     let long_name = "x".repeat(1_001);
-    let entities: [Entity<'_>; 6] = [
+    let entities: [QuotaEntity<'_>; 6] = [
         &[],
         &[("user", Some(""))],
         &[("user", Some(&long_name))],
@@ -140,20 +115,20 @@ async fn invalid_and_unauthorized_changes_have_no_effect() {
         &[("group", None)],
     ];
     for entity in entities {
-        assert_eq!(alter(&mut admin, entity, &[valid]).await, InvalidRequest.code(), "{entity:?}");
+        assert_eq!(admin.alter_quotas(entity, &[valid]).await, InvalidRequest.code(), "{entity:?}");
     }
     let rates = [0.0, -1.0, 1.5, 1e19, f64::NAN].map(|rate| (CONSUMER, Some(rate)));
     let others = [(MUTATION, Some(f64::INFINITY)), ("request_percentage", Some(5.0)), valid];
     for rate in rates.into_iter().chain(others) {
         assert_eq!(
-            alter(&mut admin, ALICE, &[valid, rate]).await,
+            admin.alter_quotas(ALICE, &[valid, rate]).await,
             InvalidRequest.code(),
             "{rate:?}"
         );
     }
     let mut other = Client::new(&server);
     let denied = ClusterAuthorizationFailed.code();
-    assert_eq!(alter(&mut other, ALICE, &[valid]).await, denied);
+    assert_eq!(other.alter_quotas(ALICE, &[valid]).await, denied);
     assert_eq!(describe(&mut other, &[], false).await, Err(denied));
     assert!(server.broker.image().client_quotas().is_empty());
 }
@@ -165,7 +140,7 @@ async fn concurrent_changes_cannot_exceed_the_size_limit() {
         let entries = (0..500).flat_map(|index| {
             let name = format!("{:x<1000}", format!("{client}-{index}"));
             let entity = [("user", Some(&*name)), ("client-id", Some(&*name))];
-            alter_request(&entity, &[(PRODUCER, Some(1.0))]).entries
+            alter_quotas_request(&entity, &[(PRODUCER, Some(1.0))]).entries
         });
         let request = AlterClientQuotasRequest::default().with_entries(entries.collect());
         Client::new(&server).call(&request, 1).await.entries
@@ -182,7 +157,7 @@ fn requests_over_quota_are_throttled_in_every_mode() {
         let rates = [(PRODUCER, Some(10.0)), (CONSUMER, Some(10.0)), (MUTATION, Some(0.001))];
         let mut admin = brokers.client(0);
         admin.create_topic("t", 1, &[]).await;
-        assert_eq!(alter(&mut admin, ALICE, &rates).await, 0);
+        assert_eq!(admin.alter_quotas(ALICE, &rates).await, 0);
         assert_eq!(describe(&mut brokers.client(1), &[], false).await.unwrap(), "10");
         let alice = || Client::authenticated_as(brokers.server(1), "User:alice");
 
@@ -193,21 +168,21 @@ fn requests_over_quota_are_throttled_in_every_mode() {
         }
         assert_eq!(brokers.client(1).call(&produce(5_000), 9).await.throttle_time_ms, 0);
 
-        let (_, _, records) = alice().fetch("t", 0).await;
+        let records = alice().fetch("t", 0).await.records;
         assert_eq!(iter_batches(&records).count(), 1, "capped, but a batch is always returned");
         for version in [4, 12] {
             let fetched = alice().call(&fetch_request("t", &[0], 1), version).await;
             assert!(fetched.throttle_time_ms > 100_000 && fetched.responses.is_empty());
         }
 
-        let dry_run = alice().call(&create_topic("a", 2).with_validate_only(true), 7).await;
+        let dry_run = alice().call(&create_topic_request("a", 2).with_validate_only(true), 7).await;
         assert_eq!(dry_run.topics[0].error_code, 0);
-        let created = alice().call(&create_topic("a", 2), 7).await;
+        let created = alice().call(&create_topic_request("a", 2), 7).await;
         assert_eq!((created.topics[0].error_code, created.throttle_time_ms), (0, 0));
         for (is_strict, error) in [(1, ThrottlingQuotaExceeded.code()), (0, 0)] {
-            let created = alice().call(&create_topic("b", 1), 5 + is_strict).await;
-            let grown = alice().call(&create_partitions("a", 3), 2 + is_strict).await;
-            let deleted = alice().call(&delete_topic("a"), 4 + is_strict).await;
+            let created = alice().call(&create_topic_request("b", 1), 5 + is_strict).await;
+            let grown = alice().call(&create_partitions_request("a", 3), 2 + is_strict).await;
+            let deleted = alice().call(&delete_topic_request("a"), 4 + is_strict).await;
             for (actual, throttle_time_ms) in [
                 (created.topics[0].error_code, created.throttle_time_ms),
                 (grown.results[0].error_code, grown.throttle_time_ms),
@@ -216,7 +191,7 @@ fn requests_over_quota_are_throttled_in_every_mode() {
                 assert_eq!((actual, throttle_time_ms > 100_000), (error, true));
             }
         }
-        let auto_created = alice().call(&metadata("c", true), 9).await;
+        let auto_created = alice().at_version(9).metadata("c", true).await;
         assert_eq!(auto_created.topics[0].error_code, UnknownTopicOrPartition.code());
 
         let metrics = brokers.server(1).metrics.to_open_metrics();
@@ -224,7 +199,7 @@ fn requests_over_quota_are_throttled_in_every_mode() {
             let labels = format!(r#"quota="{quota}",user="alice",client_id="""#);
             assert!(metrics.contains(&format!("throttled_requests_total{{{labels}}} {count}\n")));
         }
-        assert_eq!(alter(&mut brokers.client(1), ALICE, &[(PRODUCER, None)]).await, 0);
+        assert_eq!(brokers.client(1).alter_quotas(ALICE, &[(PRODUCER, None)]).await, 0);
         assert_eq!(alice().call(&produce(5_000), 9).await.throttle_time_ms, 0);
     });
 }
@@ -238,11 +213,11 @@ async fn fetch_of_cold_partitions_is_estimated_at_one_burst_at_most() {
     broker.client.create_topic("cold", 50, &[]).await;
     broker.client.create_topic("t", 1, &[]).await;
     let batches = partitions.iter().map(|partition| (*partition, small.clone()));
-    broker.client.call(&produce_request("cold", batches.collect()), 9).await;
+    broker.client.produce_batches("cold", batches.collect()).await;
     while !is_cold(broker.server(), "cold").await {
         broker.client.call(&produce(600_000), 9).await;
     }
-    assert_eq!(alter(&mut broker.client, ALICE, &[(CONSUMER, Some(4_000.0))]).await, 0);
+    assert_eq!(broker.client.alter_quotas(ALICE, &[(CONSUMER, Some(4_000.0))]).await, 0);
     let alice = || Client::authenticated_as(broker.server(), "User:alice");
     alice().fetch("t", 0).await;
     let request = fetch_request("cold", &partitions, 0);
@@ -267,7 +242,7 @@ fn run_with_quota<F: Future<Output = ()> + Send + 'static>(
     simulation.wait_for(async move {
         let mut admin = Client::new(&server);
         admin.create_topic("t", 1, &[]).await;
-        assert_eq!(alter(&mut admin, &[("user", None)], &[(key, Some(RATE.into()))]).await, 0);
+        assert_eq!(admin.alter_quotas(&[("user", None)], &[(key, Some(RATE.into()))]).await, 0);
         scenario(server).await;
     });
 }
@@ -286,7 +261,7 @@ fn producers_that_pipeline_and_ignore_the_throttle_time_get_their_quota() {
             let mut clients: Vec<_> = (0..connections).map(|_| Client::new(&server)).collect();
             join_all(clients.iter_mut().map(|client| client.send(&frames))).await;
             sleep(RUN_TIME).await;
-            let (_, end_offset, _) = Client::new(&server).fetch("t", 0).await;
+            let end_offset = Client::new(&server).fetch("t", 0).await.high_watermark;
             assert_near_quota(usize::try_from(end_offset).unwrap() * frames.len() / 500);
         });
     }
@@ -344,14 +319,14 @@ fn muted_requests_other_than_produce_are_dropped_if_their_client_has_left() {
     let mut muted = simulation.client(1);
     simulation.wait_for(async move {
         admin.create_topic("t", 1, &[]).await;
-        assert_eq!(alter(&mut admin, &[("client-id", None)], &[(MUTATION, Some(5.0))]).await, 0);
-        assert!(muted.call(&create_topic("large", 200), 4).await.throttle_time_ms > 0);
-        let mut large = delete_topic("t");
+        assert_eq!(admin.alter_quotas(&[("client-id", None)], &[(MUTATION, Some(5.0))]).await, 0);
+        assert!(muted.call(&create_topic_request("large", 200), 4).await.throttle_time_ms > 0);
+        let mut large = delete_topic_request("t");
         large.topic_names.extend((0..50).map(|number| topic_name(&format!("{number:0200}"))));
         muted.send(&encode_frame(&large, 4, 1)).await;
         let produce = produce_request("t", vec![(0, batch(NON_IDEMPOTENT, &[(1, None, "v")]))]);
         muted.send(&encode_frame(&produce.with_acks(0), 9, 2)).await;
-        muted.send(&encode_frame(&delete_topic("t"), 4, 3)).await;
+        muted.send(&encode_frame(&delete_topic_request("t"), 4, 3)).await;
     });
     simulation.advance(Duration::from_mins(1));
     let mut client = simulation.client(1);
@@ -366,10 +341,10 @@ fn briefly_muted_record_does_not_join_the_next_transaction() {
     let mut muted = simulation.client(1);
     simulation.wait_for(async move {
         client.create_topic("t", 1, &[]).await;
-        assert_eq!(alter(&mut client, &[("client-id", None)], &[(MUTATION, Some(10.0))]).await, 0);
+        assert_eq!(client.alter_quotas(&[("client-id", None)], &[(MUTATION, Some(10.0))]).await, 0);
         let mut producer = TxnProducer::new(&mut client, "a", 1).await;
         assert_eq!(producer.add_partition(&mut client, "t").await, 0);
-        let throttle_ms = muted.call(&create_topic("large", 119), 4).await.throttle_time_ms;
+        let throttle_ms = muted.call(&create_topic_request("large", 119), 4).await.throttle_time_ms;
         assert!((500..1_000).contains(&throttle_ms), "{throttle_ms}");
         muted.send(&encode_frame(&producer.produce_request("t", "aborted"), 10, 1)).await;
         assert_eq!(producer.end_txn(&mut client, false).await, 0);
@@ -378,7 +353,7 @@ fn briefly_muted_record_does_not_join_the_next_transaction() {
 
         producer.send(&mut muted, "t", "committed").await;
         assert_eq!(producer.end_txn(&mut client, true).await, 0);
-        assert_eq!(read_committed(&mut client, "t").await, ["committed"]);
+        assert_eq!(client.read_committed("t").await, ["committed"]);
     });
 }
 
@@ -388,13 +363,15 @@ fn batch_that_is_muted_for_long_does_not_overtake_its_rejected_predecessor() {
     let mut admin = simulation.client(1);
     let mut muted = simulation.client(1);
     simulation.wait_for(async move {
-        assert_eq!(alter(&mut admin, &[("client-id", None)], &[(PRODUCER, Some(1.0))]).await, 0);
-        let records = |sequence| batch((42, 0, sequence), &[(1, None, &"v".repeat(100))]);
-        let rejected = muted.call(&produce_request("t", vec![(0, records(0))]), 9).await;
+        assert_eq!(admin.alter_quotas(&[("client-id", None)], &[(PRODUCER, Some(1.0))]).await, 0);
+        let records = |sequence| {
+            batch(ProducerFields::first_epoch(42, sequence), &[(1, None, &"v".repeat(100))])
+        };
+        let rejected = muted.produce_batches("t", vec![(0, records(0))]).await;
         assert!(rejected.throttle_time_ms > 150_000, "{rejected:?}");
         admin.create_topic("t", 1, &[]).await;
 
-        let second = muted.call(&produce_request("t", vec![(0, records(1))]), 9).await;
+        let second = muted.produce_batches("t", vec![(0, records(1))]).await;
 
         assert_eq!(second.responses[0].partition_responses[0].error_code, NotEnoughReplicas.code());
     });

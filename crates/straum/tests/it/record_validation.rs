@@ -12,13 +12,15 @@ use straum_protocol::compression::Codec;
 use straum_protocol::records::RecordIter;
 
 use crate::common::{
-    Client, NON_IDEMPOTENT, batch_from_body, decode_fetched, encode_records, in_memory_server,
+    BatchTimes, Client, NON_IDEMPOTENT, batch_from_body, decode_fetched, encode_records,
+    in_memory_server,
 };
 
 /// Produces each payload as a batch of one record, and asserts that only `valid` ones are accepted.
 async fn assert_validation(codec: i16, valid: &[Vec<u8>], invalid: &[(&str, Vec<u8>)]) {
     let mut client = Client::new(&in_memory_server());
-    let batch = |payload: &[u8]| batch_from_body(NON_IDEMPOTENT, 1, (1, 1), codec, payload);
+    let batch =
+        |payload: &[u8]| batch_from_body(NON_IDEMPOTENT, 1, BatchTimes::at(1), codec, payload);
     for payload in valid {
         assert_eq!(client.produce("t", batch(payload)).await.error_code, 0, "{payload:02x?}");
     }
@@ -30,7 +32,7 @@ async fn assert_validation(codec: i16, valid: &[Vec<u8>], invalid: &[(&str, Vec<
 
 /// Encodes a record that ends with `count` zeros, which follow 7 other bytes if `count` is small.
 fn record_of_zeros(count: usize) -> Vec<u8> {
-    encode_records(&[(1, None, &format!("v{}", "\0".repeat(count - 1)))]).1
+    encode_records(&[(1, None, &format!("v{}", "\0".repeat(count - 1)))]).body
 }
 
 fn compress(codec: Codec, records: &[u8]) -> Vec<u8> {
@@ -98,9 +100,9 @@ async fn concatenated_streams_are_stored_as_one() {
     let record = record_of_zeros(20);
     for (topic, codec) in [("gzip", Codec::Gzip(6)), ("snappy", Codec::Snappy)] {
         let payload = [compress(codec, &record[..5]), compress(codec, &record[5..])].concat();
-        let batch = batch_from_body(NON_IDEMPOTENT, 1, (1, 1), codec.id(), &payload);
+        let batch = batch_from_body(NON_IDEMPOTENT, 1, BatchTimes::at(1), codec.id(), &payload);
         assert_eq!(client.produce(topic, batch).await.error_code, 0);
-        let stored = client.fetch(topic, 0).await.2;
+        let stored = client.fetch(topic, 0).await.records;
         assert_eq!(stored[HEADER_BYTES..], compress(codec, &record));
         assert_eq!(decode_fetched(&stored).len(), 1);
     }
@@ -190,9 +192,10 @@ async fn unreadable_zstd_is_rejected() {
 async fn malformed_batches_do_not_fail_a_valid_one_in_the_same_request() {
     let mut client = Client::new(&in_memory_server());
     client.create_topic("t", 1, &[]).await;
-    let gzip = |payload: &[u8]| (0, batch_from_body(NON_IDEMPOTENT, 1, (1, 1), 1, payload));
+    let gzip =
+        |payload: &[u8]| (0, batch_from_body(NON_IDEMPOTENT, 1, BatchTimes::at(1), 1, payload));
     let mut batches = vec![gzip(b"not gzip"); 100];
     batches.push(gzip(&compress(Codec::Gzip(6), &record_of_zeros(20))));
-    let response = client.call(&crate::common::produce_request("t", batches), 9).await;
+    let response = client.produce_batches("t", batches).await;
     assert_eq!(response.responses[0].partition_responses[100].error_code, 0);
 }

@@ -34,10 +34,9 @@ use tokio::runtime::Handle;
 use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
 
-use crate::common::{Client, super_user};
+use crate::common::{ADMIN, Client, super_user};
 use crate::compaction::DAY_MS;
 use crate::postgres::server::Server;
-use crate::simulated::ADMIN;
 use crate::storage_command::storage;
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures");

@@ -12,11 +12,9 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::authentication::{
-    ALICE, ScramClient, can_send_requests, handshake_request, sasl_authenticate_request,
-};
+use crate::authentication::{ALICE, ScramClient};
 use crate::common::{Client, str_bytes};
-use crate::oauth::{TokenIssuer, authenticate_with_token, claims};
+use crate::oauth::{TokenIssuer, claims};
 use crate::process::{free_port, serve_command};
 use crate::tls::CertificateAuthority;
 
@@ -112,17 +110,17 @@ async fn secrets_never_appear_in_log_or_metrics() {
     }
     for (password, is_correct) in [(PASSWORD, true), (WRONG_PASSWORD, false)] {
         let mut client = broker.client().await;
-        client.call(&handshake_request("PLAIN"), 1).await;
-        client.call(&sasl_authenticate_request(format!("\0alice\0{password}")), 1).await;
-        assert_eq!(can_send_requests(&mut client).await, is_correct);
+        client.sasl_handshake("PLAIN").await;
+        client.sasl_authenticate(format!("\0alice\0{password}")).await;
+        assert_eq!(client.can_send_requests().await, is_correct);
     }
     let valid_jwt = broker.issuer.issue_token(&claims("carol"));
     let forged_jwt = TokenIssuer::new().issue_token(&claims("carol"));
     for (jwt, error) in [(&valid_jwt, 0), (&forged_jwt, 58)] {
-        assert_eq!(authenticate_with_token(&mut broker.client().await, jwt).await.0, error);
+        assert_eq!(broker.client().await.authenticate_with_token(jwt).await.error_code, error);
     }
     let mut client = broker.client().await;
-    assert_eq!(authenticate_with_token(&mut client, &valid_jwt).await.0, 0);
+    assert_eq!(client.authenticate_with_token(&valid_jwt).await.error_code, 0);
     let bob = ScramCredentialUpsertion::default().with_name(str_bytes("bob")).with_mechanism(1);
     let bob = bob.with_iterations(4_096).with_salt(b"salt".as_slice().into());
     let bob = bob.with_salted_password(SALTED_PASSWORD.into());

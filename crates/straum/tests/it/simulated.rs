@@ -9,7 +9,6 @@ mod identity;
 mod load;
 pub(crate) mod member;
 mod random;
-pub(crate) mod requests;
 mod scenarios;
 mod upgrade;
 pub(crate) mod zombie;
@@ -43,7 +42,7 @@ use tokio::runtime::{self, Runtime};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 
-use crate::common::{Client, str_bytes};
+use crate::common::{ADMIN, Client, create_topic_request, str_bytes, super_user};
 use crate::faulty_store::FaultyStore;
 
 /// The interval between iterations of a broker's loop. It also bounds the latency of requests that
@@ -67,18 +66,15 @@ pub(crate) static GROUPS: LazyLock<Vec<String>> = LazyLock::new(|| {
 
 /// Builds a `CreateTopics` request for the topic with this number.
 fn numbered_topic_request(number: u32) -> CreateTopicsRequest {
-    requests::create_topic(&format!("topic-{number}"), 1)
+    create_topic_request(&format!("topic-{number}"), 1)
 }
-
-/// The super user.
-pub(crate) const ADMIN: &str = "User:admin";
 
 /// Returns the options of every broker. Offsets expire after a minute, but only when a test runs
 /// the expiration task.
 pub(crate) fn broker_options() -> BrokerOptions {
     BrokerOptions {
         configs: [("offsets.retention.minutes".into(), "1".into())].into_iter().collect(),
-        acl_options: crate::common::super_user(ADMIN),
+        acl_options: super_user(ADMIN),
         ..BrokerOptions::default()
     }
 }

@@ -24,16 +24,12 @@ use straum_protocol::acl::{
 };
 
 use crate::common::{
-    Client, OnDiskBroker, batch, fetch_request, in_memory_server, offset_commit_request,
-    partition_log_name, start_server, str_bytes,
+    Client, ConfigResource, OnDiskBroker, ProducerFields, TxnProducer, batch, create_topic_request,
+    fetch_request, in_memory_server, init_producer_id_request, is_error, join_group_request,
+    partition_log_name, start_server,
 };
 use crate::compaction::{COMPACTED, advance_and_compact};
-use crate::quotas::alter_request;
 use crate::simulated::Simulation;
-use crate::simulated::requests::{
-    create_topic, delete_topic, init_producer, join_group, set_config,
-};
-use crate::transactions::{TxnProducer, is_error};
 
 const LIMIT_BYTES: usize = 1 << 20;
 const MINUTE_MS: u64 = 60_000;
@@ -51,13 +47,8 @@ async fn advance_and_expire(server: &ServerState, elapsed_ms: u64) -> StateSize 
 }
 
 async fn produce_as(client: &mut Client, producer_id: i64, sequence: i32) -> i16 {
-    client.produce("t", batch((producer_id, 0, sequence), &[(1, None, "v")])).await.error_code
-}
-
-async fn commit(client: &mut Client, group: &str, offset: i64, metadata_len: usize) -> i16 {
-    let mut request = offset_commit_request(group, offset);
-    request.topics[0].partitions[0].committed_metadata = Some(str_bytes(&"m".repeat(metadata_len)));
-    client.call(&request, 8).await.topics[0].partitions[0].error_code
+    let records = batch(ProducerFields::first_epoch(producer_id, sequence), &[(1, None, "v")]);
+    client.produce("t", records).await.error_code
 }
 
 fn new_producers(log: &str, ids: std::ops::Range<u64>) -> WriteBatch {
@@ -81,8 +72,8 @@ async fn ids_expire_as_configured() {
     assert_eq!(produce_as(client, 2, 0).await, 0);
     TxnProducer::new(client, "recent", 2).await;
     for name in ["producer.id.expiration.ms", "transactional.id.expiration.ms"] {
-        let altered = client.call(&set_config((4, ""), name, "3600000"), 1).await;
-        assert_eq!(altered.responses[0].error_code, 0);
+        let altered = client.set_config(ConfigResource::Cluster, name, "3600000").await;
+        assert_eq!(altered.error_code, 0);
     }
     let size = advance_and_expire(&server, 0).await;
     assert_eq!((size.producers, size.transactional_ids), (1, 1));
@@ -98,36 +89,38 @@ async fn user_who_fills_the_state_does_not_stop_existing_work_or_other_users() {
     let mut transactional = TxnProducer::new(mallory, "old", 1).await;
     transactional.send(mallory, "t", "v").await;
     assert_eq!(transactional.end_txn(mallory, true).await, 0);
-    assert_eq!(commit(mallory, "g", 0, 0).await, 0);
+    assert_eq!(mallory.commit_offset("g", 0).await, 0);
     for metadata_len in [4_000, 0] {
         for number in 0.. {
             assert!(number < 1_000);
-            let code = commit(mallory, &format!("{metadata_len}-{number}"), 0, metadata_len).await;
+            let group = format!("{metadata_len}-{number}");
+            let code =
+                mallory.commit_offset_with_metadata(&group, 0, &"m".repeat(metadata_len)).await;
             if is_error(code, InvalidCommitOffsetSize) {
                 break;
             }
         }
     }
     assert!(is_error(produce_as(mallory, 1, 0).await, KafkaStorageError));
-    assert_ne!(mallory.call(&init_producer("new"), 4).await.error_code, 0);
-    let created = mallory.call(&create_topic("u", 1), 7).await.topics.remove(0);
+    assert_ne!(mallory.call(&init_producer_id_request("new"), 4).await.error_code, 0);
+    let created = mallory.call(&create_topic_request("u", 1), 7).await.topics.remove(0);
     assert!(is_error(created.error_code, PolicyViolation));
     assert!(created.error_message.unwrap().contains("--memory"));
     let used_bytes = server.broker.read(Broker::state_bytes).await.unwrap();
     assert!((LIMIT_BYTES as u64 * 3 / 4..LIMIT_BYTES as u64).contains(&used_bytes));
 
     assert_eq!(produce_as(mallory, 0, 1).await, 0);
-    assert_eq!(commit(mallory, "4000-0", 1, 4_000).await, 0);
+    assert_eq!(mallory.commit_offset_with_metadata("4000-0", 1, &"m".repeat(4_000)).await, 0);
     transactional.send(mallory, "t", "v").await;
     assert_eq!(transactional.stage_offset(mallory, 1, -1).await, 0);
     assert_eq!(transactional.end_txn(mallory, true).await, 0);
 
     let alice = &mut Client::authenticated_as(&server, "User:alice");
     alice.create_topic("v", 3, &[]).await;
-    assert_eq!([produce_as(alice, 1, 0).await, commit(alice, "alice", 0, 0).await], [0; 2]);
+    assert_eq!([produce_as(alice, 1, 0).await, alice.commit_offset("alice", 0).await], [0; 2]);
     assert_eq!(advance_and_expire(&server, 120 * MINUTE_MS).await.producers, 3);
 
-    assert_eq!(mallory.call(&delete_topic("t"), 5).await.responses[0].error_code, 0);
+    assert_eq!(mallory.delete_topic("t").await, 0);
     mallory.create_topic("u", 1_000, &[]).await;
 }
 
@@ -189,7 +182,7 @@ async fn init_issuer(
     server: &Arc<ServerState>,
     id: &'static str,
 ) -> TransactionalProducer<'static> {
-    let (producer_id, _) = TxnProducer::new(&mut Client::new(server), id, 1).await.id_and_epoch;
+    let producer_id = TxnProducer::new(&mut Client::new(server), id, 1).await.id_and_epoch.id;
     let producer = ProducerEpoch { id: producer_id.cast_unsigned(), epoch: 0 };
     TransactionalProducer { transactional_id: id, producer, transaction: 0 }
 }
@@ -299,8 +292,12 @@ async fn quotas_and_acls_can_be_set_when_the_state_is_beyond_its_limit() {
     engine.write(&new_producers("k", 0..5_000)).unwrap();
     let server = start_server(engine, options_with_limit()).0;
     assert_eq!(propose_as(&server, 1, [commit_command("g")]).await, Err(WriteError::StateFull));
-    let request = alter_request(&[("user", None)], &[("producer_byte_rate", Some(1e6))]);
-    assert_eq!(Client::new(&server).call(&request, 1).await.entries[0].error_code, 0);
+    assert_eq!(
+        Client::new(&server)
+            .alter_quotas(&[("user", None)], &[("producer_byte_rate", Some(1e6))])
+            .await,
+        0
+    );
     let mut created = 0;
     loop {
         let resource = ResourceType::Topic;
@@ -333,7 +330,7 @@ fn groups_do_not_count_as_state_at_any_broker() {
         })
     };
     let before = measure(&mut simulation);
-    let mut request = join_group("g");
+    let mut request = join_group_request("g");
     request.protocols[0].metadata = vec![0; 1_500_000].into();
     for port in [1, 2] {
         simulation.call(port, request.clone(), 3);
@@ -400,16 +397,16 @@ async fn repeated_offset_commit_is_written_only_to_refresh_it_or_to_replace_a_st
         });
         read.await.unwrap().unwrap()
     };
-    assert_eq!(commit(client, "g", 5, 0).await, 0);
+    assert_eq!(client.commit_offset("g", 5).await, 0);
     for (minutes, metadata_len, is_written) in [(60, 0, false), (60, 0, true), (1, 1, true)] {
         let before = stored(&server).await;
         server.broker.advance_time(minutes * MINUTE_MS).await.unwrap();
-        assert_eq!(commit(client, "g", 5, metadata_len).await, 0);
+        assert_eq!(client.commit_offset_with_metadata("g", 5, &"m".repeat(metadata_len)).await, 0);
         assert_eq!(stored(&server).await != before, is_written, "after {minutes} minutes");
     }
     let mut producer = TxnProducer::new(client, "a", 2).await;
     assert_eq!(producer.stage_offset(client, 9, -1).await, 0);
-    assert_eq!(commit(client, "g", 5, 1).await, 0);
+    assert_eq!(client.commit_offset_with_metadata("g", 5, "m").await, 0);
     assert_eq!(producer.end_txn(client, true).await, 0);
     assert_eq!(stored(&server).await.0, 5);
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use kafka_protocol::ResponseError;
-use kafka_protocol::messages::{ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse};
+use kafka_protocol::messages::ConsumerGroupHeartbeatResponse;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -19,7 +19,8 @@ use tokio::net::TcpStream;
 
 use crate::cli::{log_field, serve_in, try_serve_in};
 use crate::common::{
-    Client, NON_IDEMPOTENT, batch, decode_fetched, group_id, produce_request, str_bytes, topic_name,
+    Client, Fetched, NON_IDEMPOTENT, batch, consumer_heartbeat_request, decode_fetched,
+    produce_request,
 };
 use crate::process::BrokerProcess;
 
@@ -110,28 +111,23 @@ impl Broker {
         let mut records = Records::new();
         let mut offset = 0;
         loop {
-            let (error, _, bytes) = self.client.fetch("t", offset).await;
+            let Fetched { error_code, records: bytes, .. } = self.client.fetch("t", offset).await;
             match straum_protocol::batch::split_batches(&bytes).last() {
-                _ if error != 0 => return Err(records),
+                _ if error_code != 0 => return Err(records),
                 Some((offsets, _)) => offset = offsets.end.cast_signed(),
                 None => return Ok(records),
             }
             let values = decode_fetched(&bytes)
                 .into_iter()
-                .map(|(offset, (.., value))| (offset, value.unwrap()));
+                .map(|record| (record.offset, record.value.unwrap()));
             records.extend(values.filter(|(_, value)| value.starts_with("value")));
         }
     }
 
     /// Sends a heartbeat for a member of the group `g`, until the coordinator is available.
     async fn heartbeat(&mut self, member: &str, epoch: i32) -> ConsumerGroupHeartbeatResponse {
-        let request = ConsumerGroupHeartbeatRequest::default()
-            .with_group_id(group_id("g"))
-            .with_member_id(str_bytes(member))
-            .with_member_epoch(epoch)
-            .with_rebalance_timeout_ms(60_000)
-            .with_subscribed_topic_names(Some(vec![topic_name("t")]))
-            .with_topic_partitions(Some(Vec::new()));
+        let request =
+            consumer_heartbeat_request("g", member, epoch).with_rebalance_timeout_ms(60_000);
         loop {
             let response = self.client.call(&request, 1).await;
             if !ResponseError::try_from_code(response.error_code)

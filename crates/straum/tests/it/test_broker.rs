@@ -4,23 +4,21 @@ use std::net::TcpStream;
 
 use straum::testing::TestBroker;
 
-use crate::common::{Client, NON_IDEMPOTENT, batch, iter_batches};
-
-async fn client(broker: &TestBroker) -> Client {
-    Client::from_stream(tokio::net::TcpStream::connect(broker.bootstrap()).await.unwrap())
-}
+use crate::common::{Client, Fetched, NON_IDEMPOTENT, batch, iter_batches};
 
 #[tokio::test]
 async fn test_brokers_are_isolated() {
     let first = TestBroker::start();
     let second = TestBroker::start();
+    let connect = async |broker: &TestBroker| Client::connect(broker.bootstrap()).await;
     let produced =
-        client(&first).await.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "a")])).await;
+        connect(&first).await.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "a")])).await;
     assert_eq!((produced.error_code, produced.base_offset), (0, 0));
-    let (error, end, records) = client(&first).await.fetch("t", 0).await;
-    assert_eq!((error, end, iter_batches(&records).count()), (0, 1, 1));
-    client(&second).await.create_topic("t", 1, &[]).await;
-    assert_eq!(client(&second).await.fetch("t", 0).await.1, 0);
+    let Fetched { error_code, high_watermark: end, records } =
+        connect(&first).await.fetch("t", 0).await;
+    assert_eq!((error_code, end, iter_batches(&records).count()), (0, 1, 1));
+    connect(&second).await.create_topic("t", 1, &[]).await;
+    assert_eq!(connect(&second).await.fetch("t", 0).await.high_watermark, 0);
 }
 
 #[test]

@@ -32,9 +32,9 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::authentication::can_send_requests;
-use crate::authorization::{allow_request, topic_resource};
-use crate::common::{Client, batch, in_memory_server};
+use crate::common::{
+    Client, Fetched, NON_IDEMPOTENT, allow_request, batch, in_memory_server, topic_resource,
+};
 use crate::process::{BrokerProcess, free_port, serve_command};
 
 /// A certificate authority that both brokers and clients trust.
@@ -142,10 +142,10 @@ async fn large_records_round_trip_over_tls() {
     let mut client = Client::from_stream(authority.connect(address, None).await);
     let large = "x".repeat(700_000);
     for offset in 0..3 {
-        let produced = client.produce("t", batch((-1, -1, -1), &[(1, None, &large)])).await;
+        let produced = client.produce("t", batch(NON_IDEMPOTENT, &[(1, None, &large)])).await;
         assert_eq!((produced.error_code, produced.base_offset), (0, offset));
     }
-    let (_, end, records) = client.fetch("t", 0).await;
+    let Fetched { high_watermark: end, records, .. } = client.fetch("t", 0).await;
     assert!(end == 3 && records.len() > large.len());
 }
 
@@ -282,7 +282,7 @@ async fn listeners_apply_their_client_auth_and_the_principal_mapping() {
     let metadata = alice.call(&MetadataRequest::default(), 12).await;
     assert_eq!((metadata.brokers[0].node_id.0, &*metadata.brokers[0].host), (0, "localhost"));
     alice.call(&allow_request("User:bob", Operation::Write, topic_resource("closed")), 3).await;
-    let records = || batch((-1, -1, -1), &[(1, None, "x")]);
+    let records = || batch(NON_IDEMPOTENT, &[(1, None, "x")]);
     assert_eq!(alice.produce("closed", records()).await.error_code, 0);
 
     let denied = TopicAuthorizationFailed.code();
@@ -298,7 +298,7 @@ async fn listeners_apply_their_client_auth_and_the_principal_mapping() {
         assert_eq!(client.produce("open", records()).await.error_code, 0);
     }
     for user in [None, Some("unmapped")] {
-        assert!(!can_send_requests(&mut connect(required, user).await).await, "{user:?}");
+        assert!(!connect(required, user).await.can_send_requests().await, "{user:?}");
     }
     connect(sasl, None).await.call(&ApiVersionsRequest::default(), 0).await;
 }

@@ -6,235 +6,26 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kafka_protocol::error::ResponseError::{self, *};
-use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
+use kafka_protocol::error::ResponseError::*;
 use kafka_protocol::messages::describe_producers_request::TopicRequest;
-use kafka_protocol::messages::fetch_response::PartitionData;
-use kafka_protocol::messages::txn_offset_commit_request::{
-    TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
-};
 use kafka_protocol::messages::{
-    AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, ConsumerGroupHeartbeatRequest,
-    DescribeProducersRequest, EndTxnRequest, InitProducerIdRequest, ListTransactionsRequest,
-    ProduceRequest, ProducerId, TransactionalId, TxnOffsetCommitRequest,
+    DescribeProducersRequest, InitProducerIdRequest, ListTransactionsRequest, ProducerId,
+    TransactionalId,
 };
 use straum_broker::api::server::ServerState;
 use straum_broker::background::transactions::build_timeout_aborts;
 use straum_engine::{Now, Outcome};
 
 use crate::common::{
-    Client, NON_IDEMPOTENT, OnDiskBroker, api_versions_request, batch, batch_from_body,
-    encode_frame, encode_records, fetch_request, group_id, in_memory_server, iter_batches,
-    list_offsets_request, offset_commit_request, offset_fetch_request, open_broker,
-    produce_request, str_bytes, topic_name,
+    CONTROL, Client, EncodedRecords, EndOffsets, NON_IDEMPOTENT, OnDiskBroker, ProducerFields,
+    ProducerIdAndEpoch, READ_UNCOMMITTED, TRANSACTIONAL, TxnProducer, api_versions_request, batch,
+    batch_from_body, encode_frame, encode_records, fetch_request, in_memory_server, is_error,
+    iter_batches, list_offsets_request, offset_fetch_request, open_broker, produce_request,
+    str_bytes, topic_name,
 };
 use crate::compaction::{COMPACTED, advance_and_compact};
 use crate::memory_budget::wait_until;
 use crate::process::SmallDisk;
-
-const TRANSACTIONAL: i16 = 0x10;
-
-/// A transactional producer.
-pub(crate) struct TxnProducer {
-    pub(crate) id: &'static str,
-    /// The transaction protocol version: 1 or 2.
-    pub(crate) version: u8,
-    /// The producer ID and epoch.
-    pub(crate) id_and_epoch: (i64, i16),
-    /// The sequence number of the next record in this epoch.
-    pub(crate) next_sequence: i32,
-}
-
-impl TxnProducer {
-    pub(crate) async fn new(client: &mut Client, id: &'static str, version: u8) -> Self {
-        let mut producer = Self { id, version, id_and_epoch: (-1, -1), next_sequence: 0 };
-        assert_eq!(producer.init_producer_id(client).await, 0);
-        producer
-    }
-
-    fn transactional_id(&self) -> TransactionalId {
-        TransactionalId(str_bytes(self.id))
-    }
-
-    /// Sends `InitProducerId` to obtain a producer id or bump the epoch. Returns the error code.
-    pub(crate) async fn init_producer_id(&mut self, client: &mut Client) -> i16 {
-        let request = InitProducerIdRequest::default()
-            .with_transactional_id(Some(self.transactional_id()))
-            .with_transaction_timeout_ms(60_000)
-            .with_producer_id(ProducerId(self.id_and_epoch.0))
-            .with_producer_epoch(self.id_and_epoch.1);
-        let response = client.call(&request, 5).await;
-        if response.error_code == 0 {
-            self.id_and_epoch = (*response.producer_id, response.producer_epoch);
-            self.next_sequence = 0;
-        }
-        response.error_code
-    }
-
-    pub(crate) async fn add_partition(&self, client: &mut Client, topic: &str) -> i16 {
-        let topic = AddPartitionsToTxnTopic::default().with_name(topic_name(topic));
-        let request = AddPartitionsToTxnRequest::default()
-            .with_v3_and_below_transactional_id(self.transactional_id())
-            .with_v3_and_below_producer_id(ProducerId(self.id_and_epoch.0))
-            .with_v3_and_below_producer_epoch(self.id_and_epoch.1)
-            .with_v3_and_below_topics(vec![topic.with_partitions(vec![0])]);
-        let response = client.call(&request, 3).await;
-        response.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code
-    }
-
-    pub(crate) fn produce_request(&self, topic: &str, value: &str) -> ProduceRequest {
-        let (times, body) = encode_records(&[(1, value.split(':').next(), value)]);
-        let producer_fields = (self.id_and_epoch.0, self.id_and_epoch.1, self.next_sequence);
-        let batch = batch_from_body(producer_fields, 1, times, TRANSACTIONAL, &body);
-        produce_request(topic, vec![(0, batch)])
-            .with_transactional_id(Some(self.transactional_id()))
-    }
-
-    /// Produces a record without `AddPartitionsToTxn`. The key is the part of the value before the
-    /// first colon.
-    pub(crate) async fn produce_record(
-        &mut self,
-        client: &mut Client,
-        topic: &str,
-        value: &str,
-    ) -> i16 {
-        let version = if self.version == 1 { 10 } else { 12 };
-        let response = client.call(&self.produce_request(topic, value), version).await;
-        let code = response.responses[0].partition_responses[0].error_code;
-        self.next_sequence += i32::from(code == 0);
-        code
-    }
-
-    pub(crate) async fn send(&mut self, client: &mut Client, topic: &str, value: &str) {
-        if self.version == 1 {
-            assert_eq!(self.add_partition(client, topic).await, 0);
-        }
-        assert_eq!(self.produce_record(client, topic, value).await, 0);
-    }
-
-    fn end_txn_request(&self, is_commit: bool) -> EndTxnRequest {
-        EndTxnRequest::default()
-            .with_transactional_id(self.transactional_id())
-            .with_producer_id(ProducerId(self.id_and_epoch.0))
-            .with_producer_epoch(self.id_and_epoch.1)
-            .with_committed(is_commit)
-    }
-
-    pub(crate) async fn end_txn(&mut self, client: &mut Client, is_commit: bool) -> i16 {
-        let version = if self.version == 1 { 4 } else { 5 };
-        let mut response = client.call(&self.end_txn_request(is_commit), version).await;
-        while is_error(response.error_code, ConcurrentTransactions) {
-            response = client.call(&self.end_txn_request(is_commit), version).await;
-        }
-        if self.version == 2 && response.error_code == 0 {
-            self.id_and_epoch = (*response.producer_id, response.producer_epoch);
-            self.next_sequence = 0;
-        }
-        response.error_code
-    }
-
-    fn offset_commit_request(&self, offset: i64) -> TxnOffsetCommitRequest {
-        let partition = TxnOffsetCommitRequestPartition::default().with_committed_offset(offset);
-        let topic = TxnOffsetCommitRequestTopic::default().with_name(topic_name("t"));
-        TxnOffsetCommitRequest::default()
-            .with_transactional_id(self.transactional_id())
-            .with_group_id(group_id("g"))
-            .with_producer_id(ProducerId(self.id_and_epoch.0))
-            .with_producer_epoch(self.id_and_epoch.1)
-            .with_topics(vec![topic.with_partitions(vec![partition])])
-    }
-
-    /// Adds an offset commit for topic `t` and group `g` to the transaction.
-    pub(crate) async fn stage_offset(
-        &self,
-        client: &mut Client,
-        offset: i64,
-        generation: i32,
-    ) -> i16 {
-        self.stage_offset_as(client, offset, "", generation).await
-    }
-
-    /// Like [`Self::stage_offset`], but as the given group member.
-    async fn stage_offset_as(
-        &self,
-        client: &mut Client,
-        offset: i64,
-        member: &str,
-        epoch: i32,
-    ) -> i16 {
-        if self.version == 1 {
-            let request = AddOffsetsToTxnRequest::default()
-                .with_transactional_id(self.transactional_id())
-                .with_producer_id(ProducerId(self.id_and_epoch.0))
-                .with_producer_epoch(self.id_and_epoch.1)
-                .with_group_id(group_id("g"));
-            let error_code = client.call(&request, 4).await.error_code;
-            if error_code != 0 {
-                return error_code;
-            }
-        }
-        let request = self.offset_commit_request(offset);
-        let request = request.with_generation_id(epoch).with_member_id(str_bytes(member));
-        let response = client.call(&request, if self.version == 1 { 4 } else { 5 }).await;
-        response.topics[0].partitions[0].error_code
-    }
-}
-
-async fn fetch_partition(
-    client: &mut Client,
-    topic: &str,
-    isolation: i8,
-    from: i64,
-) -> PartitionData {
-    let request = fetch_request(topic, &[0], from).with_isolation_level(isolation);
-    client.call(&request, 11).await.responses.remove(0).partitions.remove(0)
-}
-
-/// Returns the values that a `read_committed` consumer sees, filtering aborted transactions as the
-/// Java consumer does.
-pub(crate) async fn read_committed(client: &mut Client, topic: &str) -> Vec<String> {
-    let mut values = Vec::new();
-    let mut next = 0;
-    loop {
-        let partition = fetch_partition(client, topic, 1, next).await;
-        if next == partition.last_stable_offset {
-            return values;
-        }
-        let mut aborted = partition.aborted_transactions.unwrap_or_default();
-        let mut aborted_producers = Vec::new();
-        for batch in iter_batches(&partition.records.unwrap_or_default()) {
-            let read_i64 = |position: usize| {
-                i64::from_be_bytes(batch[position..position + 8].try_into().unwrap())
-            };
-            let offset = read_i64(0);
-            let producer = read_i64(43);
-            let started = aborted.extract_if(.., |transaction| transaction.first_offset <= offset);
-            aborted_producers.extend(started.map(|transaction| *transaction.producer_id));
-            let attributes = i16::from_be_bytes(batch[21..23].try_into().unwrap());
-            if attributes & 0x20 != 0 {
-                aborted_producers.retain(|id| *id != producer);
-            } else if !aborted_producers.contains(&producer) || attributes & TRANSACTIONAL == 0 {
-                let records = crate::common::decode_fetched(batch).into_iter();
-                values.extend(records.map(|record| record.1.2.unwrap()));
-            }
-            next = offset + 1 + i64::from(i32::from_be_bytes(batch[23..27].try_into().unwrap()));
-        }
-    }
-}
-
-/// Returns the last stable offset and the high watermark of partition 0.
-async fn end_offsets(client: &mut Client, topic: &str) -> (i64, i64) {
-    let mut offsets = [0; 2];
-    for (isolation, offset) in [1, 0].into_iter().zip(&mut offsets) {
-        let request = list_offsets_request(topic, &[0], -1).with_isolation_level(isolation);
-        *offset = client.call(&request, 7).await.topics[0].partitions[0].offset;
-    }
-    offsets.into()
-}
-
-pub(crate) fn is_error(code: i16, error: ResponseError) -> bool {
-    code == error.code()
-}
 
 #[tokio::test]
 async fn read_committed_sees_records_only_after_commit() {
@@ -245,7 +36,7 @@ async fn read_committed_sees_records_only_after_commit() {
         client.create_topic("u", 1, &[]).await;
         let mut producer = TxnProducer::new(client, "a", version).await;
         producer.send(client, "t", "aborted").await;
-        assert_eq!(end_offsets(client, "t").await, (0, 1));
+        assert_eq!(client.end_offsets("t").await, EndOffsets { last_stable: 0, high_watermark: 1 });
         for time in [0, -3] {
             let request = list_offsets_request("t", &[0], time).with_isolation_level(1);
             let response = client.call(&request, 7).await;
@@ -262,18 +53,26 @@ async fn read_committed_sees_records_only_after_commit() {
         producer.next_sequence = 0;
         producer.send(client, "u", "2").await;
         client.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "of another producer")])).await;
-        assert_eq!(read_committed(client, "t").await, [""; 0]);
-        assert_eq!(end_offsets(client, "t").await, (2, 4));
+        assert_eq!(client.read_committed("t").await, [""; 0]);
+        assert_eq!(client.end_offsets("t").await, EndOffsets { last_stable: 2, high_watermark: 4 });
         broker.restart().await;
         let client = &mut broker.client;
-        assert_eq!(end_offsets(client, "t").await, (2, 4), "the transaction is still open");
+        assert_eq!(
+            client.end_offsets("t").await,
+            EndOffsets { last_stable: 2, high_watermark: 4 },
+            "the transaction is still open"
+        );
         assert_eq!(producer.end_txn(client, true).await, 0);
-        assert_eq!(read_committed(client, "t").await, ["1", "of another producer"]);
-        assert_eq!(read_committed(client, "u").await, ["2"]);
-        assert_eq!(end_offsets(client, "t").await, (5, 5), "the last offset is the commit marker");
+        assert_eq!(client.read_committed("t").await, ["1", "of another producer"]);
+        assert_eq!(client.read_committed("u").await, ["2"]);
+        assert_eq!(
+            client.end_offsets("t").await,
+            EndOffsets { last_stable: 5, high_watermark: 5 },
+            "the last offset is the commit marker"
+        );
         broker.restart().await;
-        assert_eq!(read_committed(&mut broker.client, "t").await, ["1", "of another producer"]);
-        let uncommitted = fetch_partition(&mut broker.client, "t", 0, 0).await;
+        assert_eq!(broker.client.read_committed("t").await, ["1", "of another producer"]);
+        let uncommitted = broker.client.fetch_partition("t", READ_UNCOMMITTED, 0).await;
         assert_eq!(
             uncommitted.aborted_transactions.unwrap_or_default(),
             [],
@@ -287,12 +86,9 @@ async fn read_committed_sees_records_only_after_commit() {
 async fn only_transactional_producers_have_a_coordinator_epoch() {
     let mut client = Client::new(&in_memory_server());
     client.create_topic("t", 1, &[]).await;
-    let request = InitProducerIdRequest::default().with_transactional_id(None);
-    let idempotent = *client.call(&request, 5).await.producer_id;
-    assert_eq!(
-        client.produce("t", batch((idempotent, 0, 0), &[(1, None, "1")])).await.error_code,
-        0
-    );
+    let idempotent = client.at_version(5).init_producer_id().await;
+    let records = batch(ProducerFields::first_epoch(idempotent, 0), &[(1, None, "1")]);
+    assert_eq!(client.produce("t", records).await.error_code, 0);
     let mut producer = TxnProducer::new(&mut client, "a", 2).await;
     producer.send(&mut client, "t", "2").await;
     assert_eq!(producer.end_txn(&mut client, true).await, 0);
@@ -303,7 +99,7 @@ async fn only_transactional_producers_have_a_coordinator_epoch() {
     let producers = response.topics[0].partitions[0].active_producers.iter();
     let epochs: BTreeMap<_, _> =
         producers.map(|state| (*state.producer_id, state.coordinator_epoch)).collect();
-    assert_eq!(epochs, [(idempotent, -1), (producer.id_and_epoch.0, 0)].into());
+    assert_eq!(epochs, [(idempotent, -1), (producer.id_and_epoch.id, 0)].into());
 }
 
 #[tokio::test]
@@ -313,14 +109,7 @@ async fn long_transactional_id_is_not_written_for_many_or_repeated_partitions() 
     let producer = TxnProducer::new(&mut client, "a".repeat(30_000).leak(), 1).await;
     for (partitions, expected) in [(vec![0; 200], 0), ((0..100).collect(), PolicyViolation.code())]
     {
-        let topic = AddPartitionsToTxnTopic::default().with_name(topic_name("t"));
-        let request = AddPartitionsToTxnRequest::default()
-            .with_v3_and_below_transactional_id(producer.transactional_id())
-            .with_v3_and_below_producer_id(ProducerId(producer.id_and_epoch.0))
-            .with_v3_and_below_producer_epoch(producer.id_and_epoch.1)
-            .with_v3_and_below_topics(vec![topic.with_partitions(partitions)]);
-        let topics = client.call(&request, 3).await.results_by_topic_v3_and_below;
-        assert_eq!(topics[0].results_by_partition[0].partition_error_code, expected);
+        assert_eq!(producer.add_partitions(&mut client, "t", partitions).await, expected);
     }
 }
 
@@ -363,13 +152,17 @@ async fn zombie_producer_is_fenced() {
         let mut old = TxnProducer::new(&mut client, "a", version).await;
         old.send(&mut client, "t", "old").await;
         let mut new = TxnProducer::new(&mut client, "a", version).await;
-        assert_eq!(end_offsets(&mut client, "t").await, (2, 2), "the open transaction was aborted");
+        assert_eq!(
+            client.end_offsets("t").await,
+            EndOffsets { last_stable: 2, high_watermark: 2 },
+            "the open transaction was aborted"
+        );
         new.send(&mut client, "t", "new").await;
         assert!(is_error(old.produce_record(&mut client, "t", "late").await, InvalidProducerEpoch));
         assert!(is_error(old.end_txn(&mut client, false).await, ProducerFenced));
         assert!(is_error(old.init_producer_id(&mut client).await, ProducerFenced));
         assert_eq!(new.end_txn(&mut client, true).await, 0);
-        assert_eq!(read_committed(&mut client, "t").await, ["new"]);
+        assert_eq!(client.read_committed("t").await, ["new"]);
     }
 }
 
@@ -395,7 +188,7 @@ async fn delayed_commit_on_old_connection_does_not_commit_next_transaction() {
         let late = old.call(&producer.end_txn_request(true), 4).await;
         assert!(is_error(late.error_code, ConcurrentTransactions), "after {earlier_request}");
         assert_eq!(producer.end_txn(&mut new, false).await, 0);
-        assert_eq!(read_committed(&mut new, "t").await, ["1"]);
+        assert_eq!(new.read_committed("t").await, ["1"]);
         producer.send(&mut new, "t", "3").await;
         assert_eq!(producer.end_txn(&mut new, true).await, 0, "the producer can continue");
     }
@@ -420,7 +213,7 @@ async fn delayed_requests_do_not_vouch_for_the_abort_behind_them() {
         let late = old.call(&producer.end_txn_request(false), 4).await;
         assert!(is_error(late.error_code, ConcurrentTransactions));
         assert_eq!(producer.end_txn(&mut new, true).await, 0);
-        assert_eq!(read_committed(&mut new, "t").await, ["2"]);
+        assert_eq!(new.read_committed("t").await, ["2"]);
     }
 }
 
@@ -483,7 +276,7 @@ async fn record_of_a_client_that_has_hung_up_joins_no_transaction() {
     old.close().await;
     resume.send(()).unwrap();
     assert!(paused.await.unwrap());
-    assert_eq!(end_offsets(&mut new, "t").await, (0, 0));
+    assert_eq!(new.end_offsets("t").await, EndOffsets { last_stable: 0, high_watermark: 0 });
 }
 
 /// The records wait for memory, and the offset behind one of them. A quota has the same effect.
@@ -517,9 +310,8 @@ async fn requests_that_have_waited_since_an_earlier_transaction_do_not_join_the_
 
     producer.send(&mut new, "t", "live").await;
     assert_eq!(producer.end_txn(&mut new, true).await, 0);
-    assert_eq!(read_committed(&mut new, "t").await, ["live"]);
-    let response = new.call(&offset_fetch_request(), 7).await;
-    assert_eq!(response.topics[0].partitions[0].committed_offset, 10);
+    assert_eq!(new.read_committed("t").await, ["live"]);
+    assert_eq!(new.committed_offset("g").await.offset, 10);
 }
 
 #[tokio::test]
@@ -537,7 +329,7 @@ async fn produce_after_end_txn_is_rejected() {
     let next = std::mem::replace(&mut new.id_and_epoch, previous);
     assert!(is_error(new.produce_record(&mut client, "t", "late").await, InvalidProducerEpoch));
     assert_ne!(next, previous);
-    assert_eq!(end_offsets(&mut client, "t").await, (4, 4));
+    assert_eq!(client.end_offsets("t").await, EndOffsets { last_stable: 4, high_watermark: 4 });
 }
 
 /// Only the transactional id is authorized, and anyone who reads a record learns its producer id.
@@ -562,13 +354,16 @@ async fn producer_id_is_rejected_under_another_transactional_id() {
         let mut thief = TxnProducer { id: "mallory", ..alice };
         assert!(is_error(thief.end_txn(client, false).await, InvalidProducerIdMapping));
         assert!(is_error(thief.init_producer_id(client).await, ProducerFenced));
-        let (id, epoch) = alice.id_and_epoch;
-        let idempotent = batch((id, epoch + 1, 0), &[(1, None, "forged")]);
+        let ProducerIdAndEpoch { id, epoch } = alice.id_and_epoch;
+        let idempotent = batch(
+            ProducerFields { id, epoch: epoch + 1, base_sequence: 0 },
+            &[(1, None, "forged")],
+        );
         assert_ne!(client.produce("t", idempotent).await.error_code, 0);
 
         alice.send(client, "t", "2").await;
         assert_eq!(alice.end_txn(client, true).await, 0);
-        assert_eq!(read_committed(client, "t").await, ["1", "2"]);
+        assert_eq!(client.read_committed("t").await, ["1", "2"]);
     }
 }
 
@@ -627,9 +422,9 @@ async fn timed_out_transaction_is_aborted_and_epoch_is_bumped() {
         let error_code = client.call(&stable_offset, 7).await.topics[0].partitions[0].error_code;
         assert!(is_error(error_code, UnstableOffsetCommit));
         abort_timed_out_after(&server, 59_999).await;
-        assert_eq!(end_offsets(&mut client, "t").await, (0, 1));
+        assert_eq!(client.end_offsets("t").await, EndOffsets { last_stable: 0, high_watermark: 1 });
         abort_timed_out_after(&server, 60_000).await;
-        assert_eq!(end_offsets(&mut client, "t").await, (2, 2));
+        assert_eq!(client.end_offsets("t").await, EndOffsets { last_stable: 2, high_watermark: 2 });
         let error_code = client.call(&stable_offset, 7).await.topics[0].partitions[0].error_code;
         assert_eq!(error_code, 0, "the group is unblocked even if the producer never returns");
         assert!(is_error(
@@ -644,7 +439,7 @@ async fn timed_out_transaction_is_aborted_and_epoch_is_bumped() {
         }
         producer.send(&mut client, "t", "3").await;
         assert_eq!(producer.end_txn(&mut client, true).await, 0);
-        assert_eq!(read_committed(&mut client, "t").await, ["3"]);
+        assert_eq!(client.read_committed("t").await, ["3"]);
     }
 }
 
@@ -653,7 +448,7 @@ async fn offsets_commit_atomically_with_transaction() {
     for version in [1, 2] {
         let mut client = Client::new(&in_memory_server());
         client.create_topic("t", 1, &[]).await;
-        client.call(&offset_commit_request("g", 3), 9).await;
+        client.at_version(9).commit_offset("g", 3).await;
         let mut producer = TxnProducer::new(&mut client, "a", version).await;
         let offset = async |client: &mut Client, is_stable| {
             let request = offset_fetch_request().with_require_stable(is_stable);
@@ -711,7 +506,8 @@ async fn invalid_transactional_requests_return_kafka_error_codes() {
     ] {
         assert!(is_error(client.call(&request, 5).await.error_code, error), "{request:?}");
     }
-    let mut unknown = TxnProducer { id: "a", version: 1, id_and_epoch: (7, 0), next_sequence: 0 };
+    let id_and_epoch = ProducerIdAndEpoch { id: 7, epoch: 0 };
+    let mut unknown = TxnProducer { id: "a", version: 1, id_and_epoch, next_sequence: 0 };
     assert!(is_error(unknown.add_partition(&mut client, "t").await, InvalidProducerIdMapping));
     assert!(is_error(unknown.end_txn(&mut client, true).await, InvalidProducerIdMapping));
     assert!(is_error(
@@ -725,19 +521,20 @@ async fn invalid_transactional_requests_return_kafka_error_codes() {
     ));
     assert!(is_error(producer.end_txn(&mut client, true).await, InvalidTxnState));
     assert!(is_error(producer.produce_record(&mut client, "t", "1").await, InvalidTxnState));
-    let (times, body) = encode_records(&[(1, None, "1")]);
-    let plain = batch_from_body((producer.id_and_epoch.0, 0, 0), 1, times, 0, &body);
+    let EncodedRecords { times, body } = encode_records(&[(1, None, "1")]);
+    let fields = ProducerFields::first_epoch(producer.id_and_epoch.id, 0);
+    let plain = batch_from_body(fields, 1, times, 0, &body);
     assert!(is_error(client.produce("t", plain).await.error_code, InvalidTxnState));
-    let batch = batch_from_body((producer.id_and_epoch.0, 0, 0), 1, times, TRANSACTIONAL, &body);
+    let batch = batch_from_body(fields, 1, times, TRANSACTIONAL, &body);
     let error_code = client.produce("t", batch).await.error_code;
     assert!(is_error(error_code, TransactionalIdAuthorizationFailed));
-    let control: Bytes = batch_from_body((producer.id_and_epoch.0, 0, 0), 1, times, 0x30, &body);
+    let control: Bytes = batch_from_body(fields, 1, times, TRANSACTIONAL | CONTROL, &body);
     assert!(is_error(client.produce("t", control).await.error_code, InvalidRecord));
 }
 
 /// Returns the latest committed value of each key.
 async fn latest_committed_values(client: &mut Client) -> BTreeMap<String, String> {
-    let values = read_committed(client, "t").await.into_iter();
+    let values = client.read_committed("t").await.into_iter();
     values.map(|value| (value.split(':').next().unwrap().to_owned(), value)).collect()
 }
 
@@ -779,7 +576,7 @@ async fn compaction_retains_latest_committed_values_and_never_exposes_aborted_on
                     );
                 }
             }
-            let values = read_committed(&mut broker.client, "t").await;
+            let values = broker.client.read_committed("t").await;
             assert!(!values.iter().any(|value| aborted.contains(value)), "seed {seed}: {values:?}");
         }
     }
@@ -789,19 +586,11 @@ async fn compaction_retains_latest_committed_values_and_never_exposes_aborted_on
 async fn member_that_left_can_commit_transaction_but_not_stage_offsets() {
     let mut client = Client::new(&in_memory_server());
     client.create_topic("t", 1, &[]).await;
-    let heartbeat = |epoch| {
-        ConsumerGroupHeartbeatRequest::default()
-            .with_group_id(group_id("g"))
-            .with_member_id(str_bytes("m"))
-            .with_member_epoch(epoch)
-            .with_rebalance_timeout_ms(10_000)
-            .with_topic_partitions(Some(Vec::new()))
-            .with_subscribed_topic_names(Some(vec![topic_name("t")]))
-    };
-    let epoch = client.call(&heartbeat(0), 1).await.member_epoch;
+
+    let epoch = client.try_consumer_heartbeat("g", "m", 0).await.member_epoch;
     let mut producer = TxnProducer::new(&mut client, "a", 2).await;
     assert_eq!(producer.stage_offset_as(&mut client, 5, "m", epoch).await, 0);
-    assert_eq!(client.call(&heartbeat(-1), 1).await.error_code, 0);
+    assert_eq!(client.try_consumer_heartbeat("g", "m", -1).await.error_code, 0);
     assert!(is_error(producer.stage_offset_as(&mut client, 6, "m", epoch).await, UnknownMemberId));
     assert_eq!(producer.end_txn(&mut client, true).await, 0);
     let response = client.call(&offset_fetch_request().with_require_stable(true), 7).await;
@@ -848,10 +637,10 @@ async fn end_txn_on_full_disk_is_retriable() {
         while client.produce("full", filler.clone()).await.error_code == 0 {}
     }
     assert!(is_error(producer.end_txn(&mut client, true).await, CoordinatorNotAvailable));
-    assert_eq!(read_committed(&mut client, "t").await, [""; 0]);
+    assert_eq!(client.read_committed("t").await, [""; 0]);
     disk.grow(400);
     assert_eq!(producer.end_txn(&mut client, true).await, 0);
-    assert_eq!(read_committed(&mut client, "t").await, ["1"]);
+    assert_eq!(client.read_committed("t").await, ["1"]);
     drop(client);
     server.shut_down().await;
     drop(server);

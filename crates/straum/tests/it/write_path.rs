@@ -25,8 +25,7 @@ use kafka_protocol::messages::delete_topics_request::DeleteTopicState;
 use kafka_protocol::messages::{
     AddPartitionsToTxnRequest, AlterUserScramCredentialsRequest, CreateAclsRequest,
     CreateTopicsRequest, DeleteAclsRequest, DeleteTopicsRequest, DescribeGroupsRequest,
-    ProduceRequest, ProduceResponse, ResponseHeader, SaslAuthenticateRequest, SaslHandshakeRequest,
-    TransactionalId,
+    ProduceRequest, ProduceResponse, ResponseHeader, TransactionalId,
 };
 use kafka_protocol::protocol::{Decodable, Request};
 use ring::pbkdf2;
@@ -37,8 +36,7 @@ use straum_broker::broker::handle::BrokerHandle;
 use straum_broker::broker::{Broker, WriteError};
 use straum_broker::groups::offsets::OffsetCommit;
 use straum_broker::metadata::configs::TopicConfigs;
-use straum_broker::metadata::credentials;
-use straum_broker::metadata::credentials::encode_credential;
+use straum_broker::metadata::credentials::{self, encode_credential};
 use straum_broker::metadata::{registers, topics};
 use straum_broker::metrics::Metrics;
 use straum_engine::replica::JournalProfile;
@@ -52,18 +50,17 @@ use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use crate::common::{
-    Client, NON_IDEMPOTENT, batch, batch_from_body, decode_fetched, encode_frame, encode_records,
-    fetch_request, group_id, offset_commit_request, produce_request, str_bytes, topic_name,
+    ADMIN, Client, ConfigResource, Fetched, NON_IDEMPOTENT, ProducerFields, ProducerIdAndEpoch,
+    alter_config_request, batch, create_partitions_request, create_topic_request, decode_fetched,
+    delete_topic_request, describe_configs_request, encode_frame, end_txn_request, fetch_request,
+    group_id, init_producer_id_request, join_group_request, metadata_request,
+    offset_commit_request, produce_request, str_bytes, topic_config_overrides, topic_name,
+    transactional_batch, txn_offset_commit_request,
 };
 use crate::simulated::database::SimulatedDatabase;
 use crate::simulated::member::RebalanceProtocol;
-use crate::simulated::requests::{
-    BROKER, TOPIC, commit_transaction, create_partitions, create_topic, delete_topic,
-    describe_configs, init_producer, join_group, metadata, set_config, stage_offset,
-    topic_config_overrides,
-};
 use crate::simulated::zombie::{ZombieMember, wait_for_stable_offset};
-use crate::simulated::{ADMIN, GROUPS, Simulation, broker_options};
+use crate::simulated::{GROUPS, Simulation, broker_options};
 
 const fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
@@ -102,19 +99,30 @@ impl TestDeployment {
         Client::authenticated_as(self.server(index), ADMIN)
     }
 
+    /// Connects to the coordinator of a group.
+    pub(crate) async fn coordinator(&self, group: &'static str) -> Client {
+        for (index, server) in self.servers().iter().enumerate() {
+            let shard = server.broker.read(move |broker| broker.coordinated_shard(group));
+            if shard.await.unwrap().is_some() {
+                return self.client(index);
+            }
+        }
+        panic!("{group} has no coordinator")
+    }
+
     async fn request<Q: Request>(&self, index: usize, request: Q, version: i16) -> Q::Response {
         self.client(index).call(&request, version).await
     }
 
     pub(crate) async fn create_topic(&self, index: usize, topic: &str, partitions: i32) -> Uuid {
         let created =
-            self.request(index, create_topic(topic, partitions), 7).await.topics.remove(0);
+            self.request(index, create_topic_request(topic, partitions), 7).await.topics.remove(0);
         assert_eq!(created.error_code, 0);
         created.topic_id
     }
 
     async fn delete_topic(&self, index: usize, topic: &str) {
-        assert_eq!(self.request(index, delete_topic(topic), 5).await.responses[0].error_code, 0);
+        assert_eq!(self.client(index).delete_topic(topic).await, 0);
     }
 
     /// Returns the index of the first broker that satisfies the predicate.
@@ -127,9 +135,9 @@ impl TestDeployment {
     /// broker.
     async fn read_values(&self, topic: &str) -> Vec<String> {
         self.handle(0).read_barrier().await.unwrap();
-        let (error, _, records) = self.client(0).fetch(topic, 0).await;
-        assert_eq!(error, 0);
-        decode_fetched(&records).into_iter().map(|(_, (_, _, value))| value.unwrap()).collect()
+        let Fetched { error_code, records, .. } = self.client(0).fetch(topic, 0).await;
+        assert_eq!(error_code, 0);
+        decode_fetched(&records).into_iter().map(|record| record.value.unwrap()).collect()
     }
 }
 
@@ -227,17 +235,19 @@ fn concurrent_changes_to_one_topic_all_apply() {
         for (round, stride) in [0, 0, 0, 1, 1, 1].into_iter().enumerate() {
             let topic = &format!("t{round}");
             brokers.create_topic(0, topic, 1).await;
+            let resource = ConfigResource::Topic(topic);
+            let set = |name, value| alter_config_request(resource, name, Some(value));
             let (grown, first, second) = tokio::join!(
-                brokers.request(round, create_partitions(topic, 4), 3),
-                brokers.request(round + stride, set_config((TOPIC, topic), "retention.ms", "7"), 1),
-                brokers.request(round + 2 * stride, set_config((TOPIC, topic), "flush.ms", "8"), 1),
+                brokers.request(round, create_partitions_request(topic, 4), 3),
+                brokers.request(round + stride, set("retention.ms", "7"), 1),
+                brokers.request(round + 2 * stride, set("flush.ms", "8"), 1),
             );
             assert_eq!(grown.results[0].error_code, 0);
             assert_eq!((first.responses[0].error_code, second.responses[0].error_code), (0, 0));
-            let described = brokers.request(round + 1, metadata(topic, false), 12).await;
+            let described = brokers.request(round + 1, metadata_request(topic, false), 12).await;
             assert_eq!(described.topics[0].partitions.len(), 4);
             let configs = topic_config_overrides(
-                &brokers.request(round + 2, describe_configs(topic), 4).await,
+                &brokers.request(round + 2, describe_configs_request(resource), 4).await,
             );
             let expected = [("retention.ms".into(), "7".into()), ("flush.ms".into(), "8".into())];
             assert_eq!(configs, BTreeMap::from(expected));
@@ -254,7 +264,7 @@ fn deletion_racing_with_auto_creation_and_produce_leaves_one_topic_id_and_no_orp
             let mut ids = BTreeSet::new();
             let mut first_records = 0;
             for _ in 0..12 {
-                ids.insert(client.call(&metadata("t", true), 12).await.topics[0].topic_id);
+                ids.insert(client.metadata("t", true).await.topics[0].topic_id);
                 let produced = client.produce_to_existing("t", single_record_batch("v")).await;
                 assert!([0, UnknownTopicOrPartition.code()].contains(&produced.error_code));
                 first_records += usize::from(produced.base_offset == 0);
@@ -264,7 +274,7 @@ fn deletion_racing_with_auto_creation_and_produce_leaves_one_topic_id_and_no_orp
         let deletions = async {
             let mut deleted = Vec::new();
             for index in 0..12 {
-                brokers.request(index, metadata("t", true), 12).await;
+                brokers.request(index, metadata_request("t", true), 12).await;
                 let topic = DeleteTopicState::default().with_name(Some(topic_name("t")));
                 let request = DeleteTopicsRequest::default().with_topics(vec![topic]);
                 let result = brokers.request(index, request, 6).await.responses.remove(0);
@@ -274,7 +284,7 @@ fn deletion_racing_with_auto_creation_and_produce_leaves_one_topic_id_and_no_orp
             deleted
         };
         let (observed, mut ids) = tokio::join!(join_all((0..3).map(producer)), deletions);
-        let last = brokers.request(0, metadata("t", true), 12).await.topics[0].topic_id;
+        let last = brokers.request(0, metadata_request("t", true), 12).await.topics[0].topic_id;
         ids.push(last);
         assert_eq!(BTreeSet::from_iter(&ids).len(), ids.len(), "a topic was deleted twice");
         let mut seen = observed.iter().flat_map(|(seen, _)| seen);
@@ -340,16 +350,17 @@ fn assert_former_coordinator_is_fenced(set_fault: fn(&mut Simulation, u16, bool)
     simulation.advance(seconds(61)); // That offset may now expire.
     let zombie = simulation.wait_for(ZombieMember::join(Arc::clone(&network), active.clone()));
     simulation.call(3, zombie.commit_request(7), 8).unwrap();
-    let producer = simulation.call(1, init_producer(id), 5).unwrap();
+    let producer = simulation.call(1, init_producer_id_request(id), 5).unwrap();
     simulation.read_broker_state(3, |_| ());
 
     set_fault(&mut simulation, 3, true);
-    let stage = stage_offset((id, &producer), &active, "t", 1_001)
-        .with_member_id(zombie.joined.member_id.clone())
-        .with_generation_id(zombie.joined.generation_id);
+    let stage =
+        txn_offset_commit_request(id, ProducerIdAndEpoch::from(&producer), &active, "t", 1_001)
+            .with_member_id(zombie.joined.member_id.clone())
+            .with_generation_id(zombie.joined.generation_id);
     let committed = spawn_request(&simulation, 3, zombie.commit_request(1_000), 8);
     let staged = spawn_request(&simulation, 3, stage, 5);
-    let join = spawn_request(&simulation, 3, join_group(&joined), 3);
+    let join = spawn_request(&simulation, 3, join_group_request(&joined), 3);
     drop(simulation.server(3).broker.run_in_coordinator(|context| {
         drop(straum_broker::broker::offset_expiry::ExpirySweep::default().step(context));
     }));
@@ -367,7 +378,7 @@ fn assert_former_coordinator_is_fenced(set_fault: fn(&mut Simulation, u16, bool)
     ];
     let retriable = [NotCoordinator.code(), CoordinatorNotAvailable.code()];
     assert!(errors.iter().all(|error| retriable.contains(error)), "{errors:?}");
-    simulation.call(1, commit_transaction((id, &producer)), 5).unwrap();
+    simulation.call(1, end_txn_request(id, ProducerIdAndEpoch::from(&producer), true), 5).unwrap();
     assert_eq!(simulation.wait_for(wait_for_stable_offset(Arc::clone(&network), active)), 7);
     assert_eq!(simulation.wait_for(wait_for_stable_offset(network, idle)), 5);
     for port in 1..=3 {
@@ -413,9 +424,8 @@ fn paused_broker_rejects_produce_from_deleted_user() {
         let request = AlterUserScramCredentialsRequest::default().with_upsertions(vec![user]);
         assert_eq!(brokers.request(2, request, 0).await.results[0].error_code, 0);
         let mut alice = Client::unauthenticated(&brokers.0[2]);
-        alice.call(&SaslHandshakeRequest::default().with_mechanism(str_bytes("PLAIN")), 1).await;
-        let token = SaslAuthenticateRequest::default().with_auth_bytes("\0alice\0secret".into());
-        assert_eq!(alice.call(&token, 1).await.error_code, 0);
+        alice.sasl_handshake("PLAIN").await;
+        assert_eq!(alice.sasl_authenticate("\0alice\0secret").await.error_code, 0);
         assert_eq!(
             alice.produce_to_existing("t", single_record_batch("before")).await.error_code,
             0
@@ -440,7 +450,7 @@ fn acknowledged_topic_is_visible_on_every_broker() {
     run_in_every_mode(|brokers| async move {
         let coordinator =
             brokers.find_broker(|broker| broker.coordinated_shard("txn").is_some()).await;
-        let producer = brokers.request(coordinator, init_producer("txn"), 5).await;
+        let producer = brokers.request(coordinator, init_producer_id_request("txn"), 5).await;
 
         brokers.create_topic(coordinator + 1, "a", 1).await;
         assert_eq!(
@@ -448,10 +458,10 @@ fn acknowledged_topic_is_visible_on_every_broker() {
             0
         );
         brokers.create_topic(coordinator + 1, "b", 1).await;
-        assert_eq!(brokers.client(coordinator).fetch("b", 0).await.0, 0);
+        assert_eq!(brokers.client(coordinator).fetch("b", 0).await.error_code, 0);
         let id = brokers.create_topic(coordinator + 1, "c", 1).await;
         assert_eq!(
-            brokers.request(coordinator, metadata("c", false), 12).await.topics[0].topic_id,
+            brokers.request(coordinator, metadata_request("c", false), 12).await.topics[0].topic_id,
             id
         );
         brokers.create_topic(coordinator + 1, "d", 1).await;
@@ -470,7 +480,8 @@ fn acknowledged_topic_is_visible_on_every_broker() {
 /// Returns the error code of each response that arrives before the connection closes.
 async fn produce_pipelined(client: &mut Client, sequences: std::ops::Range<i32>) -> Vec<i16> {
     for sequence in sequences.clone() {
-        let records = batch((42, 0, sequence), &[(1, None, &sequence.to_string())]);
+        let records =
+            batch(ProducerFields::first_epoch(42, sequence), &[(1, None, &sequence.to_string())]);
         client
             .send_ignoring_errors(&encode_frame(
                 &produce_request("t", vec![(0, records)]),
@@ -542,8 +553,8 @@ fn produce_does_not_overtake_an_earlier_write_of_its_connection() {
         brokers.create_topic(0, "t", 1).await;
         let produce = produce_request("t", vec![(0, batch(NON_IDEMPOTENT, &[(1, None, "new")]))]);
         let frames = [
-            encode_frame(&delete_topic("t"), 5, 0),
-            encode_frame(&create_topic("t", 1), 7, 1),
+            encode_frame(&delete_topic_request("t"), 5, 0),
+            encode_frame(&create_topic_request("t", 1), 7, 1),
             encode_frame(&produce, 9, 2),
         ];
         let mut client = brokers.client(0);
@@ -605,8 +616,9 @@ fn new_producer_keeps_order_when_stale_broker_recovers() {
             assert_eq!(produce_pipelined(&mut client, 2..5).await, [0; 0]);
         });
         simulation.set_store_unreachable(1, false);
-        simulation
-            .advance_until(|simulation| simulation.call(1, metadata("t", false), 12).is_some());
+        simulation.advance_until(|simulation| {
+            simulation.call(1, metadata_request("t", false), 12).is_some()
+        });
         run_clustered(&mut simulation, |brokers| async move {
             assert_retry_arrives_once_and_in_order(&brokers, &mut brokers.client(0)).await;
         });
@@ -779,7 +791,7 @@ fn topic_creation_with_unknown_outcome_times_out_and_is_safe_to_retry() {
     for brokers in [1, 3] {
         let mut simulation = Simulation::start_balanced(brokers);
         let create = |simulation: &mut Simulation, port| {
-            simulation.call(port, create_topic("t", 1), 7).unwrap().topics[0].error_code
+            simulation.call(port, create_topic_request("t", 1), 7).unwrap().topics[0].error_code
         };
         simulation.set_store_read_only(1, true);
         assert_eq!(create(&mut simulation, 1), RequestTimedOut.code());
@@ -806,8 +818,10 @@ fn topic_creation_with_unknown_outcome_times_out_and_is_safe_to_retry() {
 #[test]
 fn concurrent_auto_creation_yields_one_topic_id() {
     run_in_every_mode(|brokers| async move {
-        let responses =
-            join_all((0..1_000).map(|index| brokers.request(index, metadata("t", true), 12))).await;
+        let responses = join_all(
+            (0..1_000).map(|index| brokers.request(index, metadata_request("t", true), 12)),
+        )
+        .await;
         let results = responses
             .iter()
             .map(|response| (response.topics[0].error_code, response.topics[0].topic_id));
@@ -822,7 +836,7 @@ async fn create_concurrently(
     clients: std::ops::Range<usize>,
 ) -> Duration {
     let started = Instant::now();
-    let create = |index| brokers.request(index, create_topic(&format!("t{index}"), 1), 4);
+    let create = |index| brokers.request(index, create_topic_request(&format!("t{index}"), 1), 4);
     assert!(
         join_all(clients.map(create))
             .await
@@ -882,8 +896,11 @@ fn truncation_planned_before_retention_was_disabled_has_no_effect() {
         let cleaner = brokers.handle(index);
         let changes = [
             (None, 0), // Without a change the truncation applies.
-            (Some(set_config((TOPIC, "t"), "retention.ms", "-1")), 1),
-            (Some(set_config((BROKER, ""), "log.retention.ms", "-1")), 1),
+            (Some(alter_config_request(ConfigResource::Topic("t"), "retention.ms", Some("-1"))), 1),
+            (
+                Some(alter_config_request(ConfigResource::Cluster, "log.retention.ms", Some("-1"))),
+                1,
+            ),
         ];
         for (change, retained) in changes {
             let log = partition_log(brokers.create_topic(index, "t", 1).await.as_u128(), 0);
@@ -951,7 +968,8 @@ fn delete_acls_matches_binding_just_created_on_another_broker() {
 #[test]
 fn cluster_partition_limit_is_enforced_within_one_request() {
     run_in_every_mode(|brokers| async move {
-        let topics = (0..1_000).flat_map(|index| create_topic(&format!("t{index}"), 10_000).topics);
+        let topics =
+            (0..1_000).flat_map(|index| create_topic_request(&format!("t{index}"), 10_000).topics);
         let request = CreateTopicsRequest::default().with_topics(topics.collect());
         let results = brokers.request(0, request, 4).await.topics;
         let count = |code| results.iter().filter(|result| result.error_code == code).count();
@@ -969,18 +987,14 @@ fn transaction_commits_after_one_of_its_topics_is_deleted() {
             brokers.find_broker(|broker| broker.coordinated_shard("g").is_some()).await;
         brokers.create_topic(0, "deleted", 1).await;
         let retained_log = partition_log(brokers.create_topic(0, "retained", 1).await.as_u128(), 0);
-        let producer = brokers.request(txn_coordinator, init_producer("txn"), 5).await;
+        let producer = brokers.request(txn_coordinator, init_producer_id_request("txn"), 5).await;
+        let producer = ProducerIdAndEpoch::from(&producer);
         for topic in ["deleted", "retained"] {
-            let (times, body) = encode_records(&[(1, None, "v")]);
-            let producer_fields = (*producer.producer_id, producer.producer_epoch, 0);
-            let transactional = 0x10;
-            let request = produce_request(
-                topic,
-                vec![(0, batch_from_body(producer_fields, 1, times, transactional, &body))],
-            )
-            .with_transactional_id(Some(TransactionalId(str_bytes("txn"))));
+            let records = transactional_batch(producer.at_sequence(0), &[(1, None, "v")]);
+            let request = produce_request(topic, vec![(0, records)])
+                .with_transactional_id(Some(TransactionalId(str_bytes("txn"))));
             assert_eq!(produce_error(&brokers.request(1, request, 12).await), 0);
-            let stage = stage_offset(("txn", &producer), "g", topic, 1);
+            let stage = txn_offset_commit_request("txn", producer, "g", topic, 1);
             assert_eq!(
                 brokers.request(group_coordinator, stage, 5).await.topics[0].partitions[0]
                     .error_code,
@@ -989,7 +1003,7 @@ fn transaction_commits_after_one_of_its_topics_is_deleted() {
         }
         brokers.delete_topic(2, "deleted").await;
         let ended =
-            brokers.request(txn_coordinator, commit_transaction(("txn", &producer)), 5).await;
+            brokers.request(txn_coordinator, end_txn_request("txn", producer, true), 5).await;
         assert_eq!(ended.error_code, 0);
 
         let remaining = brokers.handle(0).read(|broker| {

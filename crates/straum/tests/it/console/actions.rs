@@ -2,18 +2,14 @@
 
 use serde_json::{Value, json};
 use straum_broker::metadata::security_protocol::SecurityProtocol::SaslPlaintext;
-use straum_protocol::acl::{Operation, PatternType, ResourceType};
+use straum_protocol::acl::{Operation, ResourceType};
 
 use super::{BrowserTab, join_group, message_texts};
-use crate::authentication::{alter_credentials_request, create_alice};
-use crate::authorization::{ADMIN, ALICE, allow, topic_resource};
+use crate::authentication::create_alice;
 use crate::common::{
-    Client, NON_IDEMPOTENT, batch, in_memory_server, offset_commit_request, server_with_super_user,
+    ADMIN, ALICE, AclResource, Client, ConfigResource, NON_IDEMPOTENT, TxnProducer,
+    alter_credentials_request, batch, in_memory_server, server_with_super_user, topic_resource,
 };
-use crate::configs::alter_config;
-use crate::share_groups::membership::heartbeat;
-use crate::share_groups::offsets::join_and_acquire;
-use crate::transactions::TxnProducer;
 
 #[tokio::test]
 async fn topic_is_created_configured_grown_emptied_and_deleted() {
@@ -66,9 +62,9 @@ async fn share_group_is_shown_with_its_problems_and_is_reset_and_deleted() {
         ("share.partition.max.record.locks", "100"),
         ("errors.deadletterqueue.topic.name", "dlq.missing"),
     ] {
-        alter_config(client, (32, "g"), name, Some(value)).await;
+        client.set_config(ConfigResource::Group("g"), name, value).await;
     }
-    join_and_acquire(client, "m").await;
+    client.join_and_acquire("g", "m").await;
     let tab = BrowserTab::open(&server).await;
     let group = json!({ "group": "g" });
     let listed = &tab.call("groups", json!({})).await["groups"][0];
@@ -80,7 +76,7 @@ async fn share_group_is_shown_with_its_problems_and_is_reset_and_deleted() {
     });
     assert_eq!(tab.call("group", group.clone()).await["in_flight_ranges"], json!([range]));
 
-    heartbeat(client, "m", -1).await;
+    client.share_heartbeat("g", "m", -1).await;
     let plan = tab.call("plan-reset", json!({ "group": "g", "topic": "t" })).await;
     assert_eq!((&plan[0]["from"], &plan[0]["to"]), (&json!(0), &json!(1)));
     tab.call("reset-offsets", json!({ "group": "g", "topic": "t", "offsets": [[0, 1]] })).await;
@@ -171,11 +167,11 @@ async fn every_action_needs_its_permission() {
     assert!(create_alice(&server).await);
     let mut admin = Client::authenticated_as(&server, ADMIN);
     admin.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
-    admin.call(&offset_commit_request("g", 0), 8).await;
-    let all_groups = (ResourceType::Group, PatternType::Literal, "*");
-    let cluster = (ResourceType::Cluster, PatternType::Literal, "kafka-cluster");
-    allow(&mut admin, ALICE, Operation::Describe, topic_resource("*")).await;
-    allow(&mut admin, ALICE, Operation::Describe, all_groups).await;
+    admin.commit_offset("g", 0).await;
+    let all_groups = AclResource::literal(ResourceType::Group, "*");
+    let cluster = AclResource::literal(ResourceType::Cluster, "kafka-cluster");
+    admin.allow(ALICE, Operation::Describe, topic_resource("*")).await;
+    admin.allow(ALICE, Operation::Describe, all_groups).await;
     let mut tab = BrowserTab::open_with_protocol(&server, SaslPlaintext).await;
     assert_eq!(tab.sign_in("secret ").await, "200");
     for (endpoint, params) in privileged_calls() {
@@ -183,7 +179,7 @@ async fn every_action_needs_its_permission() {
         assert_eq!(status, 403, "{endpoint}: {response}");
     }
     for resource in [topic_resource("*"), all_groups, cluster] {
-        allow(&mut admin, ALICE, Operation::All, resource).await;
+        admin.allow(ALICE, Operation::All, resource).await;
     }
     for (endpoint, params) in privileged_calls() {
         let (status, response) = tab.try_call(endpoint, &params).await;

@@ -22,11 +22,10 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::sleep;
 
 use super::{BrowserTab, Sampler};
-use crate::authentication::alter_credentials_request;
-use crate::authorization::{ADMIN, ALICE, allow, topic_resource};
 use crate::clustered::{ClusteredBroker, run_scenario};
 use crate::common::{
-    Client, NON_IDEMPOTENT, batch, produce_request, str_bytes, super_user, topic_name,
+    ADMIN, ALICE, Client, NON_IDEMPOTENT, alter_credentials_request, batch, str_bytes, super_user,
+    topic_name, topic_resource,
 };
 use crate::faulty_store::FaultyStore;
 use crate::tls::CertificateAuthority;
@@ -54,7 +53,7 @@ async fn fill_topic(client: &mut Client) -> usize {
     client.create_topic("t", PARTITIONS, &[]).await;
     let records = batch(NON_IDEMPOTENT, &[(1, None, "v")]);
     let batches = (0..PARTITIONS).map(|partition| (partition, records.clone()));
-    client.call(&produce_request("t", batches.collect()), 9).await;
+    client.produce_batches("t", batches.collect()).await;
     records.len()
 }
 
@@ -173,7 +172,7 @@ async fn delegated_connection_has_the_permissions_of_its_user_and_none_of_a_brok
         for name in ["hers", "secret"] {
             admin.create_topic(name, 1, &[]).await;
         }
-        allow(&mut admin, ALICE, Operation::Describe, topic_resource("hers")).await;
+        admin.allow(ALICE, Operation::Describe, topic_resource("hers")).await;
 
         let mut alice = Client::from_stream(delegate_to_alice(&broker).await.0);
         let topics = ["hers", "secret"]

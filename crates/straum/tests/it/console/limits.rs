@@ -3,22 +3,20 @@
 use std::time::Duration;
 
 use bytes::BufMut;
+use kafka_protocol::messages::JoinGroupRequest;
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
-use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
-use kafka_protocol::messages::{JoinGroupRequest, SyncGroupRequest};
 use serde_json::{Value, json};
 use straum_broker::metadata::security_protocol::SecurityProtocol::SaslPlaintext;
-use straum_protocol::acl::{Operation, PatternType, ResourceType};
+use straum_protocol::acl::{Operation, ResourceType};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::{BrowserTab, Sampler, message_texts};
 use crate::authentication::create_alice;
-use crate::authorization::{ADMIN, ALICE, allow};
 use crate::common::{
-    Client, NON_IDEMPOTENT, batch, group_id, in_memory_server, offset_commit_request,
-    produce_request, server_with_super_user, str_bytes,
+    ADMIN, ALICE, AclResource, Client, NON_IDEMPOTENT, batch, group_id, in_memory_server,
+    server_with_super_user, str_bytes,
 };
 
 /// Joins a classic group, and assigns itself 20,000 partitions of a topic with a long name.
@@ -33,15 +31,7 @@ async fn join_with_huge_assignment(client: &mut Client, group: &str) {
     let mut assignment = [&[0, 0, 0, 0, 0, 1, 0, 249][..], &[b't'; 249]].concat();
     assignment.put_i32(20_000);
     assignment.extend((0..20_000).chain([-1]).flat_map(i32::to_be_bytes));
-    let assignment = SyncGroupRequestAssignment::default()
-        .with_member_id(joined.member_id.clone())
-        .with_assignment(assignment.into());
-    let sync = SyncGroupRequest::default()
-        .with_group_id(group_id(group))
-        .with_generation_id(joined.generation_id)
-        .with_member_id(joined.member_id)
-        .with_assignments(vec![assignment]);
-    assert_eq!(client.call(&sync, 2).await.error_code, 0);
+    client.at_version(2).sync_group(group, &joined, &assignment).await;
 }
 
 #[tokio::test]
@@ -49,7 +39,7 @@ async fn group_with_huge_assignment_is_unknown_and_others_are_listed() {
     let server = in_memory_server();
     let mut client = Client::new(&server);
     client.create_topic("t", 1, &[]).await;
-    client.call(&offset_commit_request("g", 0), 8).await;
+    client.commit_offset("g", 0).await;
     join_with_huge_assignment(&mut client, "huge").await;
     let tab = BrowserTab::open(&server).await;
     let groups = tab.call("groups", json!({})).await;
@@ -63,7 +53,7 @@ async fn group_with_empty_id_is_counted() {
     let server = in_memory_server();
     let mut client = Client::new(&server);
     client.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
-    client.call(&offset_commit_request("", 0), 8).await;
+    client.commit_offset("", 0).await;
     let groups = BrowserTab::open(&server).await.call("groups", json!({})).await;
     assert_eq!(groups["lag"], 1, "{groups}");
 }
@@ -74,9 +64,9 @@ async fn groups_that_may_only_be_listed_make_the_totals_unknown() {
     assert!(create_alice(&server).await);
     let mut admin = Client::authenticated_as(&server, ADMIN);
     admin.create_topic("t", 1, &[]).await;
-    admin.call(&offset_commit_request("g", 0), 8).await;
-    let cluster = (ResourceType::Cluster, PatternType::Literal, "kafka-cluster");
-    allow(&mut admin, ALICE, Operation::Describe, cluster).await;
+    admin.commit_offset("g", 0).await;
+    let cluster = AclResource::literal(ResourceType::Cluster, "kafka-cluster");
+    admin.allow(ALICE, Operation::Describe, cluster).await;
     let mut tab = BrowserTab::open_with_protocol(&server, SaslPlaintext).await;
     assert_eq!(tab.sign_in("secret ").await, "200");
     let groups = tab.call("groups", json!({})).await;
@@ -112,7 +102,7 @@ async fn throttled_connection_of_the_console_is_not_muted() {
     tab.call("alter-quota", json!({ "entity": { "user": "ANONYMOUS" }, "changes": changes })).await;
     let mut client = Client::of_console(&server);
     let records = batch(NON_IDEMPOTENT, &[(1, None, &"v".repeat(100_000))]);
-    assert!(client.call(&produce_request("t", vec![(0, records)]), 9).await.throttle_time_ms > 0);
+    assert!(client.produce_batches("t", vec![(0, records)]).await.throttle_time_ms > 0);
     timeout(Duration::from_secs(30), client.create_topic("next", 1, &[])).await.unwrap();
 }
 

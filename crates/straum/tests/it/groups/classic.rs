@@ -7,14 +7,13 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 use fastrand::Rng;
 use kafka_protocol::error::ResponseError;
-use kafka_protocol::messages::consumer_protocol_assignment as assignment;
-use kafka_protocol::messages::consumer_protocol_subscription as subscription;
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_protocol::messages::leave_group_request::MemberIdentity;
 use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
 use kafka_protocol::messages::{
     ConsumerProtocolAssignment, ConsumerProtocolSubscription, HeartbeatRequest, JoinGroupRequest,
     JoinGroupResponse, SyncGroupRequest, SyncGroupResponse, TopicName,
+    consumer_protocol_assignment as assignment, consumer_protocol_subscription as subscription,
 };
 use kafka_protocol::protocol::{Decodable, Encodable, StrBytes};
 use straum_broker::groups::{DelayedResponse, OffsetCommitter};
@@ -22,9 +21,8 @@ use straum_broker::metadata::image::MetadataImage;
 use tokio::sync::oneshot::error::TryRecvError;
 use uuid::Uuid;
 
-use super::{
-    DurableGroups, client_info, empty_image, now_at, seeds_to_run, str_bytes, unused_instance_id,
-};
+use super::{DurableGroups, client_info, empty_image, now_at, seeds_to_run, unused_instance_id};
+use crate::common::str_bytes;
 
 const PARTITIONS: i32 = 7;
 const SESSION_TIMEOUT_MS: u64 = 10_000;

@@ -19,9 +19,8 @@ use straum_engine::{Engine, WriteBatch};
 use straum_protocol::batch::StaticApiError;
 use uuid::Uuid;
 
-use super::{
-    DurableGroups, client_info, empty_image, now_at, seeds_to_run, str_bytes, unused_instance_id,
-};
+use super::{DurableGroups, client_info, empty_image, now_at, seeds_to_run, unused_instance_id};
+use crate::common::str_bytes;
 
 const SESSION_TIMEOUT_MS: u64 = 45_000;
 const REBALANCE_TIMEOUT_MS: i32 = 20_000;

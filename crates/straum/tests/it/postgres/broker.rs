@@ -22,11 +22,11 @@ use tokio::time::timeout;
 use super::server::{PASSWORD, print_log_on_failure};
 use super::{DEADLINE, poll, wait_for, within};
 use crate::common::{
-    Client, NON_IDEMPOTENT, batch, decode_fetched, fetch_request, group_id, offset_commit_request,
-    offset_fetch_request, produce_request, str_bytes,
+    Client, NON_IDEMPOTENT, ProducerFields, batch, decode_fetched, fetch_request, group_id,
+    join_group_request, metadata_request, offset_commit_request, offset_fetch_request,
+    produce_request, str_bytes,
 };
 use crate::process::{BrokerProcess, free_port, isolated_command};
-use crate::simulated::requests::{join_group, metadata};
 
 /// The key type and the key by which the coordinator of the group `g` is found.
 pub(super) const GROUP: (i8, &str) = (0, "g");
@@ -61,7 +61,7 @@ pub(super) fn bucket_url(dir: &Path) -> String {
 
 /// Builds a request for one record, with its own producer id so that it can be retried.
 pub(super) fn record(topic: &str, value: &str) -> ProduceRequest {
-    let producer = (fastrand::i64(1 << 40..1 << 41), 0, 0);
+    let producer = ProducerFields::first_epoch(fastrand::i64(1 << 40..1 << 41), 0);
     produce_request(topic, vec![(0, batch(producer, &[(1, None, value)]))])
 }
 
@@ -220,7 +220,9 @@ impl Broker {
     pub(super) async fn send(&self, request: &ProduceRequest) -> i64 {
         self.retry("an acknowledgement", async || match self.try_send(request).await? {
             (0, offset) => Some(offset),
-            _ => self.call(&metadata(&request.topic_data[0].name, true), 12).await.and(None),
+            _ => {
+                self.call(&metadata_request(&request.topic_data[0].name, true), 12).await.and(None)
+            }
         })
         .await
     }
@@ -251,8 +253,8 @@ impl Broker {
             };
             offset = offsets.end.cast_signed();
             let records = decode_fetched(bytes).into_iter();
-            let data = records.filter(|(_, (_, key, _))| key.is_none()); // Markers have keys.
-            values.extend(data.map(|(offset, (.., value))| (offset, value.unwrap())));
+            let data = records.filter(|record| record.key.is_none()); // Markers have keys.
+            values.extend(data.map(|record| (record.offset, record.value.unwrap())));
         }
     }
 
@@ -304,7 +306,7 @@ impl Broker {
 
     /// Becomes the only member of the group `g`, and returns that member's heartbeat.
     pub(super) async fn join_group(&self) -> HeartbeatRequest {
-        let join = join_group("g").with_session_timeout_ms(30_000);
+        let join = join_group_request("g").with_session_timeout_ms(30_000);
         self.retry("a stable group", async || {
             let joined =
                 self.coordinate(GROUP, (&join, 3), |it| (it.error_code == 0).then_some(it)).await;

@@ -14,30 +14,25 @@ use super::broker::{Broker, GROUP, assert_succeeds, bucket_url, record, run_comm
 use super::server::Server;
 use super::{DEADLINE, poll, run, wait_for, within};
 use crate::common::{
-    NON_IDEMPOTENT, batch, batch_from_body, encode_frame, encode_records, produce_request,
-    str_bytes,
+    ConfigResource, NON_IDEMPOTENT, ProducerIdAndEpoch, batch, encode_frame, end_txn_request,
+    init_producer_id_request, produce_request, str_bytes, transactional_batch,
 };
-use crate::simulated::requests::{
-    TOPIC, commit_transaction, delete_topic, init_producer, set_config,
-};
-use crate::transactions::read_committed;
 
 const DISKLESS: &[(&str, &str)] = &[("diskless.enable", "true")];
 
 /// Produces a value to each of the topics in one transaction, and commits or aborts it.
 pub(super) async fn transact(broker: &Broker, topics: &[&str], value: &str, is_commit: bool) {
     let key = (1, "x");
-    let init = init_producer("x");
+    let init = init_producer_id_request("x");
     let producer =
         broker.coordinate(key, (&init, 5), |it| (it.error_code == 0).then_some(it)).await;
-    let (times, body) = encode_records(&[(1, None, value)]);
-    let fields = (*producer.producer_id, producer.producer_epoch, 0);
+    let producer = ProducerIdAndEpoch::from(&producer);
+    let records = transactional_batch(producer.at_sequence(0), &[(1, None, value)]);
     for topic in topics {
-        let request =
-            produce_request(topic, vec![(0, batch_from_body(fields, 1, times, 0x10, &body))]);
+        let request = produce_request(topic, vec![(0, records.clone())]);
         broker.send(&request.with_transactional_id(Some(TransactionalId(str_bytes("x"))))).await;
     }
-    let end = commit_transaction(("x", &producer)).with_committed(is_commit);
+    let end = end_txn_request("x", producer, is_commit);
     broker.coordinate(key, (&end, 5), |it| (it.error_code == 0).then_some(())).await;
 }
 
@@ -51,7 +46,7 @@ pub(super) async fn exercise(location: &[&str]) {
     transact(&second, &["t", "d"], "committed", true).await;
     for topic in ["t", "d"] {
         first.send(&record(topic, "last")).await;
-        let values = read_committed(&mut first.client().await, topic).await;
+        let values = first.client().await.read_committed(topic).await;
         assert_eq!(values, ["plain", "committed", "last"]);
     }
     first.commit_offset(3).await;
@@ -99,8 +94,10 @@ fn pipelined_records_keep_their_order_while_diskless_is_toggled() {
         let mut admin = broker.client().await;
         let values: Vec<_> = (0..40).map(|index| format!("value {index:02}")).collect();
         for (round, values) in values.chunks(4).enumerate() {
-            let toggle = set_config((TOPIC, "t"), "diskless.enable", ["true", "false"][round % 2]);
-            assert_eq!(admin.call(&toggle, 1).await.responses[0].error_code, 0);
+            let is_diskless = ["true", "false"][round % 2];
+            let toggled =
+                admin.set_config(ConfigResource::Topic("t"), "diskless.enable", is_diskless).await;
+            assert_eq!(toggled.error_code, 0);
             for value in values {
                 let batch = batch(NON_IDEMPOTENT, &[(1, None, value)]);
                 producer.send(&encode_frame(&produce_request("t", vec![(0, batch)]), 9, 0)).await;
@@ -161,7 +158,7 @@ fn deleted_records_and_abandoned_uploads_leave_the_database() {
         broker.fill(28).await;
         let size = "SELECT coalesce(sum(length(bytes)), 0) FROM straum.object_parts";
         server.wait_until(&format!("({size}) > 20e6")).await;
-        broker.client().await.call(&delete_topic("bulk"), 5).await;
+        broker.client().await.delete_topic("bulk").await;
         broker.produce("retained").await;
         let abandon = "INSERT INTO straum.objects (id) VALUES (1);
             INSERT INTO straum.object_parts VALUES (1, 0, 'part');

@@ -6,43 +6,29 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kafka_protocol::messages::create_acls_request::AclCreation;
-use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
 use kafka_protocol::messages::{
-    ConsumerGroupDescribeRequest, CreateAclsRequest, DeleteAclsRequest, DescribeAclsRequest,
-    DescribeClientQuotasRequest, DescribeGroupsRequest, DescribeTransactionsRequest,
-    HeartbeatRequest, InitProducerIdResponse, ShareGroupDescribeRequest, SyncGroupRequest,
-    TransactionalId,
+    CreateAclsRequest, DeleteAclsRequest, DescribeAclsRequest, DescribeClientQuotasRequest,
+    DescribeTransactionsRequest, HeartbeatRequest, TransactionalId,
 };
 use straum_broker::api::server::ServerState;
 use straum_broker::metadata::topics::ReplicaPlacement;
 use straum_protocol::scram::ScramMechanism;
 
 use super::NODE_ID;
-use crate::admin::reassign;
 use crate::authentication::{ALICE, ScramClient, create_alice};
-use crate::client_scenarios::{delete_records, lookup_offset};
 use crate::common::{
-    Client, NON_IDEMPOTENT, batch, group_id, offset_commit_request, offset_fetch_request, str_bytes,
+    ADMIN, AcquiredRange, Client, CommittedOffset, ConfigResource, DecodedRecord, NON_IDEMPOTENT,
+    ProducerFields, ProducerIdAndEpoch, ShareOffset, TxnProducer, batch,
+    consumer_heartbeat_request, consumer_join_request, group_id, keyed_record,
+    offset_commit_request, reassign_request, str_bytes, txn_offset_commit_request,
 };
-use crate::compaction::{
-    COMPACTED, keyed_record, new_compactor, produce_keyed, read_all, read_from,
-};
-use crate::configs::{BROKER, TOPIC, alter_config, describe_configs};
-use crate::group_scenarios::{consumer_heartbeat_request, join_request};
-use crate::quotas;
-use crate::share_groups::offsets::{join_and_acquire, start_offsets_and_lags};
-use crate::simulated::ADMIN;
-use crate::simulated::requests::stage_offset;
-use crate::transactions::{TxnProducer, read_committed};
-
-/// Kafka's config resource type for groups.
-const GROUP: i8 = 32;
+use crate::compaction::{COMPACTED, new_compactor};
 
 /// Resources, each with one config and its value.
-const CONFIGS: [((i8, &str), &str, &str); 3] = [
-    ((BROKER, ""), "log.retention.bytes", "1000000000"),
-    ((TOPIC, "t"), "max.message.bytes", "5000"),
-    ((GROUP, "g"), "share.auto.offset.reset", "earliest"),
+const CONFIGS: [(ConfigResource<'_>, &str, &str); 3] = [
+    (ConfigResource::Cluster, "log.retention.bytes", "1000000000"),
+    (ConfigResource::Topic("t"), "max.message.bytes", "5000"),
+    (ConfigResource::Group("g"), "share.auto.offset.reset", "earliest"),
 ];
 
 /// The quotas of the user `bob` with the default client id.
@@ -61,7 +47,10 @@ pub(super) async fn write(server: &Arc<ServerState>) -> Client {
     write_transactions(&mut client).await;
     write_classic_group(&mut client).await;
     write_consumer_group(&mut client).await;
-    assert_eq!(join_and_acquire(&mut client, "a").await, [(0, 1)]);
+    assert_eq!(
+        client.join_and_acquire("g", "a").await,
+        [AcquiredRange { first_offset: 0, delivery_count: 1 }]
+    );
     client
 }
 
@@ -81,7 +70,10 @@ pub(super) async fn check(server: &Arc<ServerState>) {
     check_configs(server, client).await;
     check_security(server, client).await;
     check_records(client).await;
-    assert_eq!(committed_offset(client, "offsets").await, (1, 7, "metadata".into()));
+    assert_eq!(
+        client.committed_offset("offsets").await,
+        CommittedOffset { offset: 1, leader_epoch: 7, metadata: "metadata".into() }
+    );
     check_transactions(client).await;
     check_classic_group(client).await;
     check_consumer_group(client).await;
@@ -96,12 +88,12 @@ fn acl_codes() -> BTreeSet<[i8; 4]> {
 
 async fn write_metadata(server: &ServerState, client: &mut Client) {
     for (resource, name, value) in CONFIGS {
-        assert_eq!(alter_config(client, resource, name, Some(value)).await.0, 0, "{name}");
+        assert_eq!(client.set_config(resource, name, value).await.error_code, 0, "{name}");
     }
-    client.call(&reassign(&[(1, Some(&[NODE_ID]))]), 0).await;
+    client.call(&reassign_request(&[(1, Some(&[NODE_ID]))]), 0).await;
     assert!(create_alice(server).await);
     let entity = [("user", Some("bob")), ("client-id", None)];
-    client.call(&quotas::alter_request(&entity, &QUOTAS), 1).await;
+    client.alter_quotas(&entity, &QUOTAS).await;
     let acls = acl_codes().into_iter().map(|[resource, pattern, operation, permission]| {
         AclCreation::default()
             .with_resource_type(resource)
@@ -117,10 +109,13 @@ async fn write_metadata(server: &ServerState, client: &mut Client) {
 }
 
 async fn check_configs(server: &ServerState, client: &mut Client) {
-    for ((resource_type, resource), name, value) in CONFIGS {
-        assert_eq!(describe_configs(client, resource_type, resource).await[name].0, value);
+    for (resource, name, value) in CONFIGS {
+        assert_eq!(client.describe_configs(resource).await[name].value, value);
     }
-    assert_eq!(describe_configs(client, TOPIC, "t").await["retention.ms"].0, "-1");
+    assert_eq!(
+        client.describe_configs(ConfigResource::Topic("t")).await["retention.ms"].value,
+        "-1"
+    );
     let replicas =
         ReplicaPlacement { factor: Some(3), assignments: [(1, [NODE_ID].into())].into() };
     assert_eq!(*server.broker.image().topic("t").unwrap().replicas, replicas);
@@ -163,7 +158,10 @@ async fn check_security(server: &Arc<ServerState>, client: &mut Client) {
 }
 
 fn idempotent_batch(sequence: i32) -> Bytes {
-    batch((300, 1, sequence), &[(5, Some("key"), "value")])
+    batch(
+        ProducerFields { id: 300, epoch: 1, base_sequence: sequence },
+        &[(5, Some("key"), "value")],
+    )
 }
 
 /// Returns a batch of ten records, which a bucket stores in a data object.
@@ -175,26 +173,31 @@ async fn write_records(server: &Arc<ServerState>, client: &mut Client) {
     assert_eq!(client.produce("t", idempotent_batch(0)).await.error_code, 0);
     client.create_topic("large", 1, &[("diskless.enable", "true")]).await;
     assert_eq!(client.produce("large", large_batch()).await.error_code, 0);
-    assert_eq!(delete_records(client, "large", 3).await, (0, 3));
+    assert_eq!(client.delete_records("large", 3).await, Ok(3));
     client.create_topic("compacted", 1, &COMPACTED).await;
-    produce_keyed(client, "compacted", &[("a", Some("1")), ("b", Some("1"))]).await;
-    produce_keyed(client, "compacted", &[("a", Some("2")), ("b", None)]).await;
+    client.produce_keyed("compacted", &[("a", Some("1")), ("b", Some("1"))]).await;
+    client.produce_keyed("compacted", &[("a", Some("2")), ("b", None)]).await;
     new_compactor(server).compact_due_partitions().await.unwrap();
 }
 
 async fn check_records(client: &mut Client) {
     assert_eq!(client.produce("t", idempotent_batch(0)).await.base_offset, 0, "a duplicate");
-    assert_eq!(read_all(client, "t").await, [keyed_record(0, "key", Some("value"))]);
+    assert_eq!(client.read_all("t").await, [keyed_record(0, "key", Some("value"))]);
 
-    assert_eq!(lookup_offset(client, "large", -2).await.1, 3);
-    let large = read_from(client, "large", 3).await;
-    let expected = (3..20).map(|offset| (offset, (5, None, Some("x".repeat(7_000)))));
+    assert_eq!(client.earliest_offset("large").await, 3);
+    let large = client.read_from("large", 3).await;
+    let expected = (3..20).map(|offset| DecodedRecord {
+        offset,
+        time_ms: 5,
+        key: None,
+        value: Some("x".repeat(7_000)),
+    });
     assert!(large.into_iter().eq(expected));
 
-    assert_eq!(produce_keyed(client, "compacted", &[("c", Some("1"))]).await, 4);
+    assert_eq!(client.produce_keyed("compacted", &[("c", Some("1"))]).await, 4);
     let compacted = [(2, "a", Some("2")), (3, "b", None), (4, "c", Some("1"))];
     let compacted = compacted.map(|(offset, key, value)| keyed_record(offset, key, value));
-    assert_eq!(read_all(client, "compacted").await, compacted);
+    assert_eq!(client.read_all("compacted").await, compacted);
 }
 
 async fn write_transactions(client: &mut Client) {
@@ -205,57 +208,38 @@ async fn write_transactions(client: &mut Client) {
         assert_eq!(producer.end_txn(client, is_commit).await, 0);
     }
     producer.send(client, "transactions", "open").await;
-    let (id, epoch) = producer.id_and_epoch;
-    let ids =
-        InitProducerIdResponse::default().with_producer_id(id.into()).with_producer_epoch(epoch);
-    client.call(&stage_offset((producer.id, &ids), "staged", "t", 2), 5).await;
-}
-
-/// Returns a group's offset, with its leader epoch and its metadata.
-async fn committed_offset(client: &mut Client, group: &str) -> (i64, i32, String) {
-    let request = offset_fetch_request().with_group_id(group_id(group));
-    let fetched = client.call(&request, 7).await.topics.remove(0).partitions.remove(0);
-    let metadata = fetched.metadata.unwrap_or_default().to_string();
-    (fetched.committed_offset, fetched.committed_leader_epoch, metadata)
+    let stage = txn_offset_commit_request(producer.id, producer.id_and_epoch, "staged", "t", 2);
+    client.call(&stage, 5).await;
 }
 
 async fn check_transactions(client: &mut Client) {
-    assert_eq!(read_committed(client, "transactions").await, ["committed"]);
-    assert_eq!(committed_offset(client, "staged").await.0, -1);
+    assert_eq!(client.read_committed("transactions").await, ["committed"]);
+    assert_eq!(client.committed_offset("staged").await.offset, -1);
 
     let ids = vec![TransactionalId(str_bytes("producer"))];
     let describe = DescribeTransactionsRequest::default().with_transactional_ids(ids);
     let open = client.call(&describe, 0).await.transaction_states.remove(0);
     assert_eq!((&*open.transaction_state, open.transaction_timeout_ms), ("Ongoing", 60_000));
-    let id_and_epoch = (*open.producer_id, open.producer_epoch);
+    let id_and_epoch = ProducerIdAndEpoch { id: *open.producer_id, epoch: open.producer_epoch };
     let mut producer = TxnProducer { id: "producer", version: 2, id_and_epoch, next_sequence: 1 };
     producer.send(client, "transactions", "later").await;
     assert_eq!(producer.end_txn(client, true).await, 0);
-    assert_eq!(read_committed(client, "transactions").await, ["committed", "open", "later"]);
-    assert_eq!(committed_offset(client, "staged").await.0, 2);
+    assert_eq!(client.read_committed("transactions").await, ["committed", "open", "later"]);
+    assert_eq!(client.committed_offset("staged").await.offset, 2);
 }
 
 async fn write_classic_group(client: &mut Client) {
-    let join = join_request(b"subscription")
+    let join = consumer_join_request(b"subscription")
         .with_group_id(group_id("classic"))
         .with_group_instance_id(Some(str_bytes("instance")))
         .with_session_timeout_ms(300_000)
         .with_rebalance_timeout_ms(200_000);
     let joined = client.call(&join, 9).await;
-    let assignment = SyncGroupRequestAssignment::default()
-        .with_member_id(joined.member_id.clone())
-        .with_assignment("assignment".into());
-    let sync = SyncGroupRequest::default()
-        .with_group_id(join.group_id)
-        .with_member_id(joined.member_id)
-        .with_generation_id(joined.generation_id)
-        .with_assignments(vec![assignment]);
-    assert_eq!(client.call(&sync, 2).await.error_code, 0);
+    client.at_version(2).sync_group("classic", &joined, b"assignment").await;
 }
 
 async fn check_classic_group(client: &mut Client) {
-    let describe = DescribeGroupsRequest::default().with_groups(vec![group_id("classic")]);
-    let group = client.call(&describe, 5).await.groups.remove(0);
+    let group = client.describe_group("classic").await;
     let protocol = [&*group.group_state, &group.protocol_type, &group.protocol_data];
     assert_eq!(protocol, ["Stable", "consumer", "range"]);
     let [member] = &group.members[..] else { panic!("{group:?}") };
@@ -290,9 +274,7 @@ async fn write_consumer_group(client: &mut Client) {
 }
 
 async fn check_consumer_group(client: &mut Client) {
-    let ids = vec![group_id("consumer")];
-    let describe = ConsumerGroupDescribeRequest::default().with_group_ids(ids);
-    let group = client.call(&describe, 1).await.groups.remove(0);
+    let group = client.describe_consumer_group("consumer").await;
     assert_eq!(&*group.assignor_name, "range");
     let [member] = &group.members[..] else { panic!("{group:?}") };
     let texts = [&member.instance_id, &member.rack_id, &member.subscribed_topic_regex];
@@ -305,14 +287,19 @@ async fn check_consumer_group(client: &mut Client) {
 }
 
 async fn check_share_group(client: &mut Client) {
-    let describe = ShareGroupDescribeRequest::default().with_group_ids(vec![group_id("g")]);
-    let group = client.call(&describe, 1).await.groups.remove(0);
+    let group = client.describe_share_group("g").await;
     let [member] = &group.members[..] else { panic!("{group:?}") };
     assert_eq!((&*member.member_id, member.member_epoch), ("a", group.group_epoch));
     assert_eq!(member.assignment.topic_partitions[0].partitions, [0, 1]);
 
     // The first record is still locked.
     assert_eq!(client.produce("t", idempotent_batch(1)).await.base_offset, 1);
-    assert_eq!(join_and_acquire(client, "b").await, [(1, 1)]);
-    assert_eq!(start_offsets_and_lags(client, Some(&[0])).await, [(0, 2)]);
+    assert_eq!(
+        client.join_and_acquire("g", "b").await,
+        [AcquiredRange { first_offset: 1, delivery_count: 1 }]
+    );
+    assert_eq!(
+        client.describe_share_offsets("g", Some(&[0])).await,
+        [ShareOffset { start: 0, lag: 2 }]
+    );
 }

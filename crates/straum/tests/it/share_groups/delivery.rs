@@ -22,21 +22,17 @@ use super::queue::{
     ACCEPT, Acknowledgement, DEAD_LETTER_TOPIC, FetchMode, GAP, LOCK_DURATION, OFFSET_RESET, Queue,
     REJECT, RELEASE, RENEW, acquired, header, partition,
 };
-use crate::client_scenarios::delete_records;
 use crate::common::{
-    Client, NON_IDEMPOTENT, batch, batch_from_body, compressed_batch, decode_fetched,
-    in_memory_server, partition_log_name, produce_request,
+    BatchTimes, Client, ConfigResource, NON_IDEMPOTENT, TxnProducer, batch, batch_from_body,
+    compressed_batch, decode_fetched, in_memory_server, open_broker, partition_log_name,
 };
-use crate::compaction::{COMPACTED, new_compactor, produce_keyed};
-use crate::configs::{TOPIC, alter_config};
-use crate::simulated::requests::{create_partitions, delete_topic};
-use crate::transactions::TxnProducer;
+use crate::compaction::{COMPACTED, new_compactor};
 use crate::write_path::run_in_every_mode;
 
 /// Returns the offsets of the records in a response, whether acquired or not.
 fn sent_offsets(response: &ShareFetchResponse) -> Vec<u64> {
     let records = decode_fetched(partition(response).records.as_ref().unwrap());
-    records.into_iter().map(|(offset, _)| offset).collect()
+    records.into_iter().map(|record| record.offset).collect()
 }
 
 #[test]
@@ -324,14 +320,14 @@ fn records_that_compaction_removed_are_skipped() {
     run_in_every_mode(|brokers| async move {
         let mut queue = Queue::create(brokers.servers(), 0).await;
         for (name, value) in COMPACTED {
-            alter_config(&mut queue.admin, (TOPIC, "t"), name, Some(value)).await;
+            queue.admin.set_config(ConfigResource::Topic("t"), name, value).await;
         }
         let records = |keys: [&'static str; 3]| keys.map(|key| (key, Some("value")));
-        produce_keyed(&mut queue.admin, "t", &records(["a", "b", "c"])).await;
+        queue.admin.produce_keyed("t", &records(["a", "b", "c"])).await;
         let mut a = queue.consumer(1, "a").await;
         assert_eq!(a.poll().await, [(0, 2, 1)]);
         assert_eq!(a.acknowledge(&[(0, 1, RELEASE)]).await, 0);
-        produce_keyed(&mut queue.admin, "t", &records(["a", "a", "c"])).await;
+        queue.admin.produce_keyed("t", &records(["a", "a", "c"])).await;
         queue.pass_second().await;
         for server in brokers.servers() {
             server.broker.read_barrier().await.unwrap();
@@ -351,7 +347,8 @@ async fn append_sparse_batch(queue: &mut Queue) -> Vec<(i64, i64, i16)> {
     for offset in offsets.clone() {
         put_record(0, offset, &[1, 1, 0], &mut body); // No key, no value and no headers.
     }
-    let mut sparse = batch_from_body(NON_IDEMPOTENT, 1_000_000, (1, 1), 0, &body).to_vec();
+    let mut sparse =
+        batch_from_body(NON_IDEMPOTENT, 1_000_000, BatchTimes::at(1), 0, &body).to_vec();
     sparse[57..61].copy_from_slice(&10_i32.to_be_bytes()); // The record count.
     let checksum = crc32c::crc32c(&sparse[21..]);
     sparse[17..21].copy_from_slice(&checksum.to_be_bytes());
@@ -364,8 +361,8 @@ async fn append_sparse_batch(queue: &mut Queue) -> Vec<(i64, i64, i16)> {
 #[tokio::test]
 async fn old_sparse_batch_is_delivered_whatever_the_size_limit_of_its_topic() {
     let dir = tempfile::TempDir::new().unwrap();
-    let mut queue = Queue::create(&[crate::common::open_broker(dir.path(), 64 << 10).0], 0).await;
-    alter_config(&mut queue.admin, (TOPIC, "t"), "max.message.bytes", Some("500000000")).await;
+    let mut queue = Queue::create(&[open_broker(dir.path(), 64 << 10).0], 0).await;
+    queue.admin.set_config(ConfigResource::Topic("t"), "max.message.bytes", "500000000").await;
     let expected = append_sparse_batch(&mut queue).await;
     let filler = batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(40_000))]);
     for _ in 0..6 {
@@ -395,12 +392,12 @@ fn deleted_records_and_topics_are_not_delivered() {
         assert_eq!(a.acknowledge(&[(2, 3, RELEASE)]).await, 0);
         queue.produce(4).await;
         // Kafka still reports the old start offset, and delivers all of a batch that was cut.
-        assert_eq!(delete_records(&mut queue.admin, "t", 6).await, (0, 6));
+        assert_eq!(queue.admin.delete_records("t", 6).await, Ok(6));
         assert_eq!(queue.progress().await, Some((6, 2)));
         assert_eq!(a.try_poll().await, [(6, 7, 1)]);
         assert_eq!(a.acknowledge(&[(0, 1, ACCEPT)]).await, 0);
 
-        queue.admin.call(&delete_topic("t"), 5).await;
+        queue.admin.delete_topic("t").await;
         queue.admin.create_topic("t", 1, &[]).await;
         assert_eq!(a.acknowledge(&[(6, 7, ACCEPT)]).await, UnknownTopicId.code());
         assert_eq!(partition(&a.fetch().await).error_code, UnknownTopicId.code());
@@ -428,13 +425,15 @@ fn start_offset_is_resolved_at_the_first_fetch() {
         assert_eq!(a.poll().await, [(2, 2, 1)]);
 
         // A partition that is added later is delivered from its beginning.
-        queue.admin.call(&create_partitions("t", 2), 3).await;
-        queue.admin.call(&produce_request("t", vec![(1, recent)]), 9).await;
+        queue.admin.create_partitions("t", 2).await;
+        queue.admin.produce_batches("t", vec![(1, recent)]).await;
         a.partition = 1;
         assert_eq!(a.poll().await, [(0, 0, 1)]);
 
         queue.create_group("recent").await;
-        alter_config(&mut queue.admin, (32, "recent"), OFFSET_RESET, Some("by_duration:PT1H"))
+        queue
+            .admin
+            .set_config(ConfigResource::Group("recent"), OFFSET_RESET, "by_duration:PT1H")
             .await;
         let mut b = queue.consumer(2, "b").await;
         b.group = "recent".into();
@@ -446,7 +445,8 @@ fn start_offset_is_resolved_at_the_first_fetch() {
 async fn produce_with_header(client: &mut Client) {
     let mut body = Vec::new();
     put_record(0, 0, b"\x02k\x02v\x02\x02h\x02x", &mut body);
-    let produced = client.produce("t", batch_from_body(NON_IDEMPOTENT, 1, (1, 1), 0, &body)).await;
+    let produced =
+        client.produce("t", batch_from_body(NON_IDEMPOTENT, 1, BatchTimes::at(1), 0, &body)).await;
     assert_eq!(produced.error_code, 0);
 }
 
@@ -516,7 +516,7 @@ async fn dead_letters_from_many_large_batches_take_several_writes() {
     assert_eq!(a.poll().await, [(0, 8, 1)]);
     assert_eq!(a.acknowledge(&[(0, 8, REJECT)]).await, 0);
     queue.wait_for_lag(0).await;
-    let (_, _, mut written) = queue.admin.fetch("dlq.t", 0).await;
+    let mut written = queue.admin.fetch("dlq.t", 0).await.records;
     let batches = RecordBatchDecoder::decode_all(&mut written).unwrap();
     assert_eq!(batches.iter().map(|batch| batch.records.len()).collect::<Vec<_>>(), [8, 1]);
 }

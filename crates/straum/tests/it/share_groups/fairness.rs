@@ -14,23 +14,18 @@ use straum_engine::{Command, Engine};
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
-use super::membership::heartbeat_request;
-use super::offsets::delete_request;
 use super::queue::{ACCEPT, Consumer, Queue, RELEASE, acquired};
-use crate::authorization::{ADMIN, ALICE};
 use crate::common::{
-    Client, NON_IDEMPOTENT, batch, in_memory_server, partition_log_name, produce_request,
-    start_server, str_bytes,
+    ADMIN, ALICE, Client, NON_IDEMPOTENT, batch, in_memory_server, partition_log_name,
+    produce_request, start_server, str_bytes,
 };
-use crate::quotas::alter_request;
-use crate::simulated::requests::create_partitions;
 use crate::write_path::run_in_every_mode;
 
 #[test]
 fn partitions_take_turns_when_fetches_alternate_with_acknowledgements() {
     run_in_every_mode(|brokers| async move {
         let mut queue = Queue::create(brokers.servers(), 0).await;
-        queue.admin.call(&create_partitions("t", 2), 3).await;
+        queue.admin.create_partitions("t", 2).await;
         for _ in 0..6 {
             let records = batch(NON_IDEMPOTENT, &[(1, None, "value")]);
             let request = produce_request("t", vec![(0, records.clone()), (1, records)]);
@@ -56,15 +51,16 @@ fn partitions_take_turns_when_fetches_alternate_with_acknowledgements() {
 #[tokio::test]
 async fn partitions_take_turns_when_every_other_fetch_is_throttled() {
     let mut queue = Queue::create(&[in_memory_server()], 0).await;
-    queue.admin.call(&create_partitions("t", 2), 3).await;
+    queue.admin.create_partitions("t", 2).await;
     for _ in 0..7 {
         let records = batch(NON_IDEMPOTENT, &[(1, None, "value")]);
         let request = produce_request("t", vec![(0, records.clone()), (1, records)]);
         queue.admin.call(&request, 9).await;
     }
-    let quota =
-        alter_request(&[("client-id", Some("limited"))], &[("consumer_byte_rate", Some(1.0))]);
-    queue.admin.call(&quota, 1).await;
+    queue
+        .admin
+        .alter_quotas(&[("client-id", Some("limited"))], &[("consumer_byte_rate", Some(1.0))])
+        .await;
     let mut a = queue.consumer(0, "a").await;
     let mut counts = [0, 0];
     for number in 0..12 {
@@ -85,9 +81,9 @@ async fn partitions_take_turns_when_every_other_fetch_is_throttled() {
 #[tokio::test]
 async fn partitions_take_turns_when_each_session_fetches_once() {
     let mut queue = Queue::create(&[in_memory_server()], 0).await;
-    queue.admin.call(&create_partitions("t", 2), 3).await;
+    queue.admin.create_partitions("t", 2).await;
     let records = batch(NON_IDEMPOTENT, &[(1, None, "value")]);
-    queue.admin.call(&produce_request("t", vec![(0, records.clone()), (1, records)]), 9).await;
+    queue.admin.produce_batches("t", vec![(0, records.clone()), (1, records)]).await;
     let mut served = Vec::new();
     for member in ["a", "b"] {
         let mut worker = queue.consumer(0, member).await;
@@ -138,9 +134,9 @@ async fn assert_shares_neither_member_nor_session(connect: fn(&Arc<ServerState>)
 
     let opening = a.fetch_request(&[]).with_max_wait_ms(0).with_share_session_epoch(0);
     let opened = other.call(&opening, 1).await;
-    let left = other.call(&heartbeat_request("g", "a", -1), 1).await;
-    let epoch = other.call(&heartbeat_request("g", "a", 0), 1).await.member_epoch;
-    let continued = queue.admin.call(&heartbeat_request("g", "a", epoch), 1).await;
+    let left = other.share_heartbeat("g", "a", -1).await;
+    let epoch = other.share_heartbeat("g", "a", 0).await.member_epoch;
+    let continued = queue.admin.share_heartbeat("g", "a", epoch).await;
 
     // Had the session been replaced, its record would have been released.
     assert_eq!(acquired(&opened), []);
@@ -159,7 +155,7 @@ async fn pending_poll_does_not_undo_the_deletion_of_offsets() {
     // A poll that has yet to wait may start over, like one that arrives after the deletion.
     let broker = &queue.servers[0].broker;
     while broker.read(|broker| broker.delayed_fetches().is_empty()).await.unwrap() {}
-    assert_eq!(queue.admin.call(&delete_request("g"), 0).await.error_code, 0);
+    assert_eq!(queue.admin.delete_share_offsets("g").await.error_code, 0);
     assert_eq!(acquired(&poll.await.unwrap()), []);
     assert_eq!(queue.progress().await, None);
 }
@@ -180,7 +176,7 @@ async fn first_fetch_starts_every_topic_although_one_has_a_backlog() {
     queue.admin.create_topic("u", 2, &[]).await;
     for partition in 0..2 {
         let records = batch(NON_IDEMPOTENT, &[(1, None, "value")]);
-        queue.admin.call(&produce_request("u", vec![(partition, records)]), 9).await;
+        queue.admin.produce_batches("u", vec![(partition, records)]).await;
     }
     let mut a = queue.consumer(0, "a").await;
     let broker = queue.servers[0].broker.clone();
@@ -212,7 +208,7 @@ async fn partition_that_cannot_be_started_fails_alone() {
     let mut a = queue.consumer(0, "a").await;
     assert_eq!(a.try_poll().await, []);
     queue.produce(1).await;
-    assert_eq!(queue.admin.call(&create_partitions("t", 1_500), 3).await.results[0].error_code, 0);
+    assert_eq!(queue.admin.create_partitions("t", 1_500).await, 0);
     let topic = a.topic_id;
     let request = fetch_with_topic(&mut a, topic);
     let partitions = a.client.call(&request, 1).await.responses.remove(0).partitions;

@@ -15,24 +15,19 @@ use straum_broker::limits::memory::CONNECTION_BYTES;
 use straum_broker::metadata::registers::set_register;
 use straum_broker::net::listener::{ListenerConfig, accept_connections};
 use straum_engine::{Engine, StateSize};
-use straum_protocol::acl::{Operation, PatternType, ResourceType};
-use tokio::net::{TcpListener, TcpStream};
+use straum_protocol::acl::{Operation, ResourceType};
+use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::membership::heartbeat;
 use super::queue::{ACCEPT, Consumer, OFFSET_RESET, Queue, RELEASE, RENEW, acquired, partition};
-use crate::authorization::{ADMIN, ALICE, allow, delete_acls, topic_resource};
-use crate::client_scenarios::delete_records;
 use crate::common::{
-    Client, NON_IDEMPOTENT, batch, compressed_batch, enforce_acls, group_id, in_memory_server,
-    open_broker, produce_request, server_with_super_user, start_server, str_bytes,
+    ADMIN, ALICE, AclResource, Client, NON_IDEMPOTENT, TxnProducer, batch, compressed_batch,
+    enforce_acls, group_id, in_memory_server, open_broker, produce_request, server_with_super_user,
+    start_server, str_bytes, topic_resource,
 };
 use crate::memory_budget::{small_server, wait_until};
 use crate::process::SmallDisk;
-use crate::quotas::alter_request;
 use crate::simulated::Simulation;
-use crate::simulated::requests::create_partitions;
-use crate::transactions::TxnProducer;
 use crate::write_path::run_in_every_mode;
 
 #[tokio::test]
@@ -100,9 +95,9 @@ fn consumer_needs_read_permission_on_the_group_and_the_topic() {
         assert_eq!(a.fetch().await.error_code, GroupAuthorizationFailed.code());
         assert_eq!(a.acknowledge(&[(0, 0, ACCEPT)]).await, GroupAuthorizationFailed.code());
 
-        let group = (ResourceType::Group, PatternType::Literal, "g");
-        allow(&mut queue.admin, ALICE, Operation::Read, group).await;
-        allow(&mut queue.admin, ALICE, Operation::Describe, topic_resource("t")).await;
+        let group = AclResource::literal(ResourceType::Group, "g");
+        queue.admin.allow(ALICE, Operation::Read, group).await;
+        queue.admin.allow(ALICE, Operation::Describe, topic_resource("t")).await;
         a.epoch = 0;
         assert_eq!(partition(&a.fetch().await).error_code, TopicAuthorizationFailed.code());
         assert_eq!(a.acknowledge(&[(0, 0, ACCEPT)]).await, TopicAuthorizationFailed.code());
@@ -110,7 +105,7 @@ fn consumer_needs_read_permission_on_the_group_and_the_topic() {
         assert_eq!(partition(&response).acknowledge_error_code, TopicAuthorizationFailed.code());
         assert_eq!(queue.progress().await, None);
 
-        allow(&mut queue.admin, ALICE, Operation::Read, topic_resource("t")).await;
+        queue.admin.allow(ALICE, Operation::Read, topic_resource("t")).await;
         assert_eq!(a.poll().await, [(0, 0, 1)]);
         assert_eq!(a.acknowledge(&[(0, 0, ACCEPT)]).await, 0);
     });
@@ -119,9 +114,9 @@ fn consumer_needs_read_permission_on_the_group_and_the_topic() {
 #[tokio::test]
 async fn fetch_that_has_waited_for_memory_is_authorized_again() {
     let mut queue = Queue::create(&[server_with_super_user(ADMIN, true)], 0).await;
-    let group = (ResourceType::Group, PatternType::Literal, "g");
-    allow(&mut queue.admin, ALICE, Operation::Read, group).await;
-    allow(&mut queue.admin, ALICE, Operation::Read, topic_resource("t")).await;
+    let group = AclResource::literal(ResourceType::Group, "g");
+    queue.admin.allow(ALICE, Operation::Read, group).await;
+    queue.admin.allow(ALICE, Operation::Read, topic_resource("t")).await;
     let mut a = queue.consumer(0, "a").await;
     a.client = Client::authenticated_as(&a.server, ALICE);
     assert_eq!(a.try_poll().await, []);
@@ -132,7 +127,7 @@ async fn fetch_that_has_waited_for_memory_is_authorized_again() {
 
     let (fetched, ()) = tokio::join!(a.try_poll(), async {
         wait_until(|| memory.has_waiters()).await;
-        assert_eq!(delete_acls(&mut queue.admin, Operation::Read).await, 2);
+        assert_eq!(queue.admin.delete_acls(Operation::Read).await, 2);
         drop(hog);
     });
 
@@ -148,17 +143,21 @@ fn topics_that_a_member_may_not_describe_are_not_assigned() {
         let kept = brokers.create_topic(coordinator, "later", 1).await;
         let admin = &mut brokers.client(coordinator);
         let alice = &mut Client::authenticated_as(brokers.server(coordinator), ALICE);
-        let group = (ResourceType::Group, PatternType::Literal, "g");
-        allow(admin, ALICE, Operation::Read, group).await;
-        allow(admin, ALICE, Operation::Read, topic_resource("later")).await;
-        assert_eq!(heartbeat(alice, "m", 0).await.error_code, TopicAuthorizationFailed.code());
-        allow(admin, ALICE, Operation::Describe, topic_resource("t")).await;
-        let joined = heartbeat(alice, "m", 0).await;
+        let group = AclResource::literal(ResourceType::Group, "g");
+        admin.allow(ALICE, Operation::Read, group).await;
+        admin.allow(ALICE, Operation::Read, topic_resource("later")).await;
+        assert_eq!(
+            alice.share_heartbeat("g", "m", 0).await.error_code,
+            TopicAuthorizationFailed.code()
+        );
+        admin.allow(ALICE, Operation::Describe, topic_resource("t")).await;
+        let joined = alice.share_heartbeat("g", "m", 0).await;
         assert_eq!(joined.assignment.unwrap().topic_partitions.len(), 2);
 
         // Later heartbeats do not repeat the subscription, so nothing in them is denied.
-        assert_eq!(delete_acls(admin, Operation::Describe).await, 1);
-        let assignment = heartbeat(alice, "m", joined.member_epoch).await.assignment.unwrap();
+        assert_eq!(admin.delete_acls(Operation::Describe).await, 1);
+        let assignment =
+            alice.share_heartbeat("g", "m", joined.member_epoch).await.assignment.unwrap();
         let topics: Vec<_> = assignment.topic_partitions.iter().map(|it| it.topic_id).collect();
         assert_eq!(topics, [kept]);
     });
@@ -169,9 +168,13 @@ fn throttled_consumer_acquires_only_what_it_is_sent() {
     run_in_every_mode(|brokers| async move {
         let mut queue = Queue::create(brokers.servers(), 500).await;
         queue.produce(500).await;
-        let quota =
-            alter_request(&[("user", Some("alice"))], &[("consumer_byte_rate", Some(10.0))]);
-        assert_eq!(queue.admin.call(&quota, 1).await.entries[0].error_code, 0);
+        assert_eq!(
+            queue
+                .admin
+                .alter_quotas(&[("user", Some("alice"))], &[("consumer_byte_rate", Some(10.0))])
+                .await,
+            0
+        );
         let mut a = queue.consumer(1, "a").await;
         a.client = Client::authenticated_as(&a.server, ALICE);
         a.max_records = 1_000;
@@ -190,8 +193,7 @@ fn throttled_consumer_acquires_only_what_it_is_sent() {
 #[tokio::test]
 async fn waiting_consumers_under_one_quota_take_turns() {
     let mut queue = Queue::create(&[in_memory_server()], 0).await;
-    let quota = alter_request(&[("user", None)], &[("consumer_byte_rate", Some(1_000.0))]);
-    queue.admin.call(&quota, 1).await;
+    queue.admin.alter_quotas(&[("user", None)], &[("consumer_byte_rate", Some(1_000.0))]).await;
     let mut polls = Vec::new();
     for member in ["a", "b", "c"] {
         let mut consumer = queue.consumer(0, member).await;
@@ -215,8 +217,7 @@ fn throttled_consumers_return_one_after_another() {
     let servers = [simulation.server(1)];
     simulation.wait_for(async move {
         let mut queue = Queue::create(&servers, 0).await;
-        let quota = alter_request(&[("user", None)], &[("consumer_byte_rate", Some(1_000.0))]);
-        queue.admin.call(&quota, 1).await;
+        queue.admin.alter_quotas(&[("user", None)], &[("consumer_byte_rate", Some(1_000.0))]).await;
         queue.admin.produce("t", batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(500_000))])).await;
         assert_eq!(queue.consumer(0, "a").await.poll().await, [(0, 0, 1)]);
         let started_at = Instant::now();
@@ -236,10 +237,10 @@ fn throttled_consumers_return_one_after_another() {
 #[tokio::test]
 async fn group_starts_by_duration_in_many_compressed_partitions() {
     let mut queue = Queue::create(&[small_server()], 0).await;
-    queue.admin.call(&create_partitions("t", 200), 3).await;
+    queue.admin.create_partitions("t", 200).await;
     let gzipped = compressed_batch(1, &[(1, None, Some("v"))]);
     let batches = (0..200).map(|index| (index, gzipped.clone())).collect();
-    queue.admin.call(&produce_request("t", batches), 9).await;
+    queue.admin.produce_batches("t", batches).await;
     queue.set(OFFSET_RESET, "by_duration:P36500D").await;
     assert_eq!(queue.consumer(0, "a").await.poll().await, [(0, 0, 1)]);
 }
@@ -247,13 +248,13 @@ async fn group_starts_by_duration_in_many_compressed_partitions() {
 #[tokio::test]
 async fn lookups_of_one_request_do_not_wait_for_each_others_memory() {
     let mut queue = Queue::create(&[small_server()], 0).await;
-    queue.admin.call(&create_partitions("t", 8), 3).await;
+    queue.admin.create_partitions("t", 8).await;
     let mut rng = fastrand::Rng::with_seed(1);
     let value: String = (0..900_000).map(|_| rng.alphanumeric()).collect();
     let large =
         compressed_batch(3, &[(1, None, Some(&value)), (1, None, Some(&"x".repeat(1 << 20)))]);
     for index in 0..8 {
-        queue.admin.call(&produce_request("t", vec![(index, large.clone())]), 9).await;
+        queue.admin.produce_batches("t", vec![(index, large.clone())]).await;
     }
     queue.set(OFFSET_RESET, "by_duration:P36500D").await;
     // This leaves enough to decompress one batch, but not while the others are held.
@@ -278,7 +279,7 @@ async fn long_list_of_aborted_transactions_is_not_kept_without_memory() {
         for mut producer in producers {
             assert_eq!(producer.end_txn(&mut queue.admin, false).await, 0);
         }
-        assert_eq!(delete_records(&mut queue.admin, "t", count).await.0, 0);
+        queue.admin.delete_records("t", count).await.unwrap();
         let mut a = queue.consumer(0, "a").await;
         a.max_records = 1;
         let memory = &queue.servers[0].limits.memory;
@@ -297,25 +298,31 @@ async fn long_list_of_aborted_transactions_is_not_kept_without_memory() {
 #[tokio::test]
 async fn large_assignment_is_not_kept_without_memory() {
     let mut queue = Queue::create(&[small_server()], 0).await;
-    queue.admin.call(&create_partitions("t", 10_000), 3).await;
+    queue.admin.create_partitions("t", 10_000).await;
     queue.admin.create_topic("later", 1, &[]).await;
     let memory = &queue.servers[0].limits.memory;
     let held = memory.open_account("other".into(), 1).empty_reservation();
     held.resize(memory.capacity_bytes() - memory.usage().used_bytes - 100_000);
     let mut client = Client::authenticated_as(&queue.servers[0], ALICE);
-    assert_eq!(heartbeat(&mut client, "m", 0).await.error_code, CoordinatorNotAvailable.code());
+    assert_eq!(
+        client.share_heartbeat("g", "m", 0).await.error_code,
+        CoordinatorNotAvailable.code()
+    );
     drop(held);
-    assert_eq!(heartbeat(&mut client, "m", 0).await.assignment.unwrap().topic_partitions.len(), 2);
+    assert_eq!(
+        client.share_heartbeat("g", "m", 0).await.assignment.unwrap().topic_partitions.len(),
+        2
+    );
 }
 
 #[tokio::test]
 async fn closed_connection_keeps_nothing_while_it_is_muted() {
     let mut queue = Queue::create(&[in_memory_server()], 1).await;
     let quota = [("producer_byte_rate", Some(1.0))];
-    queue.admin.call(&alter_request(&[("user", None)], &quota), 1).await;
+    queue.admin.alter_quotas(&[("user", None)], &quota).await;
     let mut a = queue.consumer(0, "a").await;
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    a.client = Client::from_stream(TcpStream::connect(socket.local_addr().unwrap()).await.unwrap());
+    a.client = Client::connect(socket.local_addr().unwrap()).await;
     tokio::spawn(accept_connections(Arc::clone(&a.server), socket, ListenerConfig::default()));
     assert_eq!(a.poll().await, [(0, 0, 1)]);
     let invalid = produce_request("t", vec![(0, vec![0; 1_000].into())]);
@@ -436,7 +443,7 @@ async fn only_a_displaced_consumer_gets_a_delivery_beyond_the_limit() {
     let _idle: Vec<_> = (1..100).map(|_| admit([127, 0, 0, 1])).collect(); // The limit is 100.
     for delivery in 1..=6 {
         let mut a = queue.consumer(0, "a").await;
-        a.client = Client::from_stream(TcpStream::connect(address).await.unwrap());
+        a.client = Client::connect(address).await;
         assert_eq!(a.poll().await, [(0, 0, delivery)]);
         if delivery <= 5 {
             drop(admit([127, 0, 0, 2]));
@@ -507,9 +514,9 @@ async fn released_records_do_not_pile_up_beyond_the_budget() {
         while !hoarder.try_poll().await.is_empty() {}
     }
     queue.set("share.delivery.count.limit", "2").await;
-    queue.admin.call(&create_partitions("t", 4), 3).await;
+    queue.admin.create_partitions("t", 4).await;
     let records = (1..4).map(|index| (index, batch(NON_IDEMPOTENT, &[(1, None, "value"); 20])));
-    queue.admin.call(&produce_request("t", records.collect()), 9).await;
+    queue.admin.produce_batches("t", records.collect()).await;
     let mut a = queue.consumer(0, "a").await;
     let mut released = 0;
     for _ in 0..12 {

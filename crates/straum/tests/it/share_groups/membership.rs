@@ -6,49 +6,17 @@ use kafka_protocol::error::ResponseError::{
     FencedMemberEpoch, GroupIdNotFound, GroupMaxSizeReached, InconsistentGroupProtocol,
     InvalidRequest, UnknownMemberId,
 };
-use kafka_protocol::messages::share_group_describe_response::DescribedGroup;
 use kafka_protocol::messages::{
-    DeleteTopicsRequest, ListGroupsRequest, OffsetDeleteRequest, ShareGroupDescribeRequest,
-    ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse,
+    ListGroupsRequest, OffsetDeleteRequest, ShareGroupHeartbeatResponse,
 };
 use straum_broker::groups::share_group_register;
 
-use super::offsets::alter_request;
 use crate::clustered::{ClusteredBroker, order_coordinator_first, run_scenario};
 use crate::common::{
-    Client, OnDiskBroker, group_id, in_memory_server, offset_commit_request, str_bytes, topic_name,
+    Client, ConfigResource, OnDiskBroker, consumer_join_request, group_id, in_memory_server,
+    offset_commit_request, share_heartbeat_request, str_bytes, topic_name,
 };
-use crate::configs::{BROKER, alter_config};
-use crate::group_scenarios::{consumer_heartbeat_request, join_request};
-use crate::metrics::coordinator;
 use crate::write_path::run_in_every_mode;
-
-/// Returns a heartbeat. With epoch 0 it joins, and subscribes to the topics `t` and `later`.
-pub(crate) fn heartbeat_request(
-    group: &str,
-    member: &str,
-    epoch: i32,
-) -> ShareGroupHeartbeatRequest {
-    ShareGroupHeartbeatRequest::default()
-        .with_group_id(group_id(group))
-        .with_member_id(str_bytes(member))
-        .with_member_epoch(epoch)
-        .with_subscribed_topic_names((epoch == 0).then(|| ["t", "later"].map(topic_name).into()))
-}
-
-/// Sends a heartbeat for the group `g`.
-pub(crate) async fn heartbeat(
-    client: &mut Client,
-    member: &str,
-    epoch: i32,
-) -> ShareGroupHeartbeatResponse {
-    client.call(&heartbeat_request("g", member, epoch), 1).await
-}
-
-async fn describe(client: &mut Client, group: &str) -> DescribedGroup {
-    let request = ShareGroupDescribeRequest::default().with_group_ids(vec![group_id(group)]);
-    client.call(&request, 1).await.groups.remove(0)
-}
 
 /// Returns the member epoch, and the number of assigned partitions if there is an assignment.
 fn summarize(response: ShareGroupHeartbeatResponse) -> (i32, Option<usize>) {
@@ -63,34 +31,42 @@ async fn members_get_all_partitions_of_their_topics_and_survive_restart() {
     let mut broker = OnDiskBroker::new();
     let client = &mut broker.client;
     client.create_topic("t", 3, &[]).await;
-    assert_eq!(summarize(heartbeat(client, "a", 0).await), (2, Some(3)));
-    assert_eq!(summarize(heartbeat(client, "b", 0).await), (3, Some(3)));
-    assert_eq!(summarize(heartbeat(client, "a", 0).await), (2, Some(3)), "a repeated join");
+    assert_eq!(summarize(client.share_heartbeat("g", "a", 0).await), (2, Some(3)));
+    assert_eq!(summarize(client.share_heartbeat("g", "b", 0).await), (3, Some(3)));
+    assert_eq!(
+        summarize(client.share_heartbeat("g", "a", 0).await),
+        (2, Some(3)),
+        "a repeated join"
+    );
     client.create_topic("later", 2, &[]).await;
-    assert_eq!(summarize(heartbeat(client, "a", 2).await), (4, Some(5)));
-    assert_eq!(summarize(heartbeat(client, "a", 2).await), (4, Some(5)), "a lost response");
-    assert_eq!(heartbeat(client, "a", 3).await.error_code, FencedMemberEpoch.code());
-    let before = describe(client, "g").await;
+    assert_eq!(summarize(client.share_heartbeat("g", "a", 2).await), (4, Some(5)));
+    assert_eq!(
+        summarize(client.share_heartbeat("g", "a", 2).await),
+        (4, Some(5)),
+        "a lost response"
+    );
+    assert_eq!(client.share_heartbeat("g", "a", 3).await.error_code, FencedMemberEpoch.code());
+    let before = client.describe_share_group("g").await;
     assert_eq!((&*before.group_state, &*before.assignor_name), ("Stable", "simple"));
 
     broker.restart().await;
     let client = &mut broker.client;
-    assert_eq!(describe(client, "g").await, before);
-    assert_eq!(summarize(heartbeat(client, "a", 4).await), (4, None));
-    client.call(&DeleteTopicsRequest::default().with_topic_names(vec![topic_name("t")]), 5).await;
-    assert_eq!(summarize(heartbeat(client, "a", 4).await), (5, Some(2)));
+    assert_eq!(client.describe_share_group("g").await, before);
+    assert_eq!(summarize(client.share_heartbeat("g", "a", 4).await), (4, None));
+    client.delete_topic("t").await;
+    assert_eq!(summarize(client.share_heartbeat("g", "a", 4).await), (5, Some(2)));
     for member in ["a", "b"] {
-        assert_eq!(summarize(heartbeat(client, member, -1).await), (-1, None));
+        assert_eq!(summarize(client.share_heartbeat("g", member, -1).await), (-1, None));
     }
-    assert_eq!(heartbeat(client, "a", 5).await.error_code, UnknownMemberId.code());
-    let empty = describe(client, "g").await;
+    assert_eq!(client.share_heartbeat("g", "a", 5).await.error_code, UnknownMemberId.code());
+    let empty = client.describe_share_group("g").await;
     assert_eq!((&*empty.group_state, empty.group_epoch), ("Empty", 7));
 }
 
 #[tokio::test]
 async fn rejected_heartbeats_create_no_group_and_no_member() {
     let client = &mut Client::new(&in_memory_server());
-    let join = |member: &str| heartbeat_request("g", member, 0);
+    let join = |member: &str| share_heartbeat_request("g", member, 0);
     let too_many_topics = vec![topic_name("t"); 20_001];
     for (request, expected) in [
         (join(""), InvalidRequest),
@@ -102,10 +78,10 @@ async fn rejected_heartbeats_create_no_group_and_no_member() {
     ] {
         assert_eq!(client.call(&request, 1).await.error_code, expected.code());
     }
-    assert_eq!(client.call(&ListGroupsRequest::default(), 5).await.groups, []);
-    alter_config(client, (BROKER, ""), "group.share.max.size", Some("1")).await;
+    assert_eq!(client.list_groups().await, []);
+    client.set_config(ConfigResource::Cluster, "group.share.max.size", "1").await;
     for (member, expected) in [("a", 0), ("b", GroupMaxSizeReached.code()), ("a", 0)] {
-        assert_eq!(heartbeat(client, member, 0).await.error_code, expected);
+        assert_eq!(client.share_heartbeat("g", member, 0).await.error_code, expected);
     }
 }
 
@@ -114,28 +90,28 @@ fn group_ids_are_one_namespace() {
     run_in_every_mode(|brokers| async move {
         let not_found = GroupIdNotFound.code();
         brokers.create_topic(0, "t", 1).await;
-        let client = &mut coordinator(&brokers, "consumer").await;
-        client.call(&consumer_heartbeat_request("consumer", "m", 0), 1).await;
-        let client = &mut coordinator(&brokers, "offsets").await;
-        client.call(&offset_commit_request("offsets", 1), 9).await;
+        let client = &mut brokers.coordinator("consumer").await;
+        client.try_consumer_heartbeat("consumer", "m", 0).await;
+        let client = &mut brokers.coordinator("offsets").await;
+        client.at_version(9).commit_offset("offsets", 1).await;
         for id in ["consumer", "offsets"] {
-            let client = &mut coordinator(&brokers, id).await;
-            assert_eq!(client.call(&heartbeat_request(id, "m", 0), 1).await.error_code, not_found);
-            assert_eq!(describe(client, id).await.error_code, not_found);
-            assert_eq!(client.call(&alter_request(id, &[(0, 0)]), 0).await.error_code, not_found);
+            let client = &mut brokers.coordinator(id).await;
+            assert_eq!(client.share_heartbeat(id, "m", 0).await.error_code, not_found);
+            assert_eq!(client.describe_share_group(id).await.error_code, not_found);
+            assert_eq!(client.alter_share_offsets(id, &[(0, 0)]).await.error_code, not_found);
         }
 
-        let client = &mut coordinator(&brokers, "g").await;
-        heartbeat(client, "m", 0).await;
-        heartbeat(client, "m", -1).await;
-        let joined = client.call(&consumer_heartbeat_request("g", "m", 0), 1).await;
+        let client = &mut brokers.coordinator("g").await;
+        client.share_heartbeat("g", "m", 0).await;
+        client.share_heartbeat("g", "m", -1).await;
+        let joined = client.try_consumer_heartbeat("g", "m", 0).await;
         let committed = client.call(&offset_commit_request("g", 1), 9).await;
         let deleted =
             client.call(&OffsetDeleteRequest::default().with_group_id(group_id("g")), 0).await;
         let codes =
             [joined.error_code, committed.topics[0].partitions[0].error_code, deleted.error_code];
         assert_eq!(codes, [not_found; 3]);
-        let joined = client.call(&join_request(b""), 1).await;
+        let joined = client.call(&consumer_join_request(b""), 1).await;
         assert_eq!(joined.error_code, InconsistentGroupProtocol.code());
         let list = ListGroupsRequest::default().with_types_filter(vec![str_bytes("Share")]);
         let listed = client.call(&list, 5).await.groups;
@@ -147,11 +123,11 @@ fn group_ids_are_one_namespace() {
 #[tokio::test]
 async fn silent_member_is_removed() {
     let client = &mut Client::new(&in_memory_server());
-    alter_config(client, (BROKER, ""), "group.share.heartbeat.interval.ms", Some("1")).await;
-    alter_config(client, (BROKER, ""), "group.share.session.timeout.ms", Some("2")).await;
-    assert_eq!(heartbeat(client, "m", 0).await.heartbeat_interval_ms, 1);
+    client.set_config(ConfigResource::Cluster, "group.share.heartbeat.interval.ms", "1").await;
+    client.set_config(ConfigResource::Cluster, "group.share.session.timeout.ms", "2").await;
+    assert_eq!(client.share_heartbeat("g", "m", 0).await.heartbeat_interval_ms, 1);
     run_scenario(async {
-        while &*describe(client, "g").await.group_state != "Empty" {
+        while &*client.describe_share_group("g").await.group_state != "Empty" {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     })
@@ -164,7 +140,7 @@ async fn other_broker_knows_share_group_once_a_member_has_joined() {
         let brokers = ClusteredBroker::start_cluster([None; 2], true).await;
         let [mut coordinator, mut other] = order_coordinator_first(brokers).await;
         // Shards move when a broker joins, so the coordinator may still change.
-        while heartbeat(&mut coordinator.client, "m", 0).await.error_code != 0 {
+        while coordinator.client.share_heartbeat("g", "m", 0).await.error_code != 0 {
             std::mem::swap(&mut coordinator, &mut other);
         }
         let other = &other.server.broker;

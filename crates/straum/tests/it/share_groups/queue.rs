@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use kafka_protocol::error::ResponseError::NotCoordinator;
-use kafka_protocol::messages::share_acknowledge_request::{AcknowledgePartition, AcknowledgeTopic};
-use kafka_protocol::messages::share_fetch_request::{FetchPartition, FetchTopic};
+use kafka_protocol::messages::share_acknowledge_request::{
+    self, AcknowledgePartition, AcknowledgeTopic,
+};
+use kafka_protocol::messages::share_fetch_request::{self, FetchPartition, FetchTopic};
 use kafka_protocol::messages::share_fetch_response::PartitionData;
 use kafka_protocol::messages::{
     ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareFetchRequest, ShareFetchResponse,
-    share_acknowledge_request, share_fetch_request,
 };
 use kafka_protocol::protocol::{Decodable, Request};
 use kafka_protocol::records::{Record, RecordBatchDecoder};
@@ -20,13 +21,10 @@ use straum_broker::broker::Broker;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-use super::membership::heartbeat_request;
-use crate::client_scenarios::lookup_offset;
 use crate::common::{
-    Client, NON_IDEMPOTENT, batch, encode_frame, group_id, partition_log_name, str_bytes,
+    ADMIN, Client, ConfigResource, LATEST_TIMESTAMP, NON_IDEMPOTENT, Status, batch, encode_frame,
+    group_id, partition_log_name, str_bytes,
 };
-use crate::configs::alter_config;
-use crate::simulated::ADMIN;
 
 pub(super) const GAP: &[i8] = &[0];
 pub(super) const ACCEPT: &[i8] = &[1];
@@ -77,15 +75,15 @@ impl Queue {
     }
 
     pub(super) async fn create_group(&mut self, group: &str) {
-        alter_config(&mut self.admin, (32, group), OFFSET_RESET, Some("earliest")).await;
+        self.admin.set_config(ConfigResource::Group(group), OFFSET_RESET, "earliest").await;
         self.heartbeat(group, "a", 0).await;
     }
 
     /// Sends a heartbeat to the group's coordinator, and returns that broker's index.
     pub(super) async fn heartbeat(&mut self, group: &str, member: &str, epoch: i32) -> usize {
         for (index, server) in self.servers.iter().enumerate() {
-            let request = heartbeat_request(group, member, epoch);
-            let code = Client::authenticated_as(server, ADMIN).call(&request, 1).await.error_code;
+            let mut client = Client::authenticated_as(server, ADMIN);
+            let code = client.share_heartbeat(group, member, epoch).await.error_code;
             if code != NotCoordinator.code() {
                 assert_eq!(code, 0);
                 return index;
@@ -96,8 +94,9 @@ impl Queue {
 
     /// Sets a config of the group, and waits until every broker knows it.
     pub(super) async fn set(&mut self, name: &str, value: &str) {
-        let (code, message) = alter_config(&mut self.admin, (32, "g"), name, Some(value)).await;
-        assert_eq!(code, 0, "{message:?}");
+        let Status { error_code, message } =
+            self.admin.set_config(ConfigResource::Group("g"), name, value).await;
+        assert_eq!(error_code, 0, "{message:?}");
         for server in &self.servers {
             server.broker.read_barrier().await.unwrap();
         }
@@ -129,8 +128,8 @@ impl Queue {
     pub(super) async fn progress(&mut self) -> Option<(u64, u64)> {
         let server = &self.servers[0];
         server.broker.read_barrier().await.unwrap();
-        let start = lookup_offset(&mut self.admin, "t", -2).await.1.cast_unsigned();
-        let end = lookup_offset(&mut self.admin, "t", -1).await.1.cast_unsigned();
+        let start = self.admin.earliest_offset("t").await.cast_unsigned();
+        let end = self.admin.list_offset("t", LATEST_TIMESTAMP).await.offset.cast_unsigned();
         let log = partition_log_name(server, "t");
         let progress = server.broker.read(move |broker| {
             let share = broker.engine().share_partition("g", &log)?;
@@ -168,7 +167,7 @@ impl Queue {
     /// Waits until the group has finished every record, and returns the records of `dlq.t`.
     pub(super) async fn dead_letters(&mut self) -> Vec<Record> {
         self.wait_for_lag(0).await;
-        let (_, _, mut records) = self.admin.fetch("dlq.t", 0).await;
+        let mut records = self.admin.fetch("dlq.t", 0).await.records;
         let batches = RecordBatchDecoder::decode_all(&mut records).unwrap();
         batches.into_iter().flat_map(|batch| batch.records).collect()
     }

@@ -8,11 +8,9 @@ use kafka_protocol::error::ResponseError::InvalidRecordState;
 use tokio::time::sleep;
 
 use super::queue::{ACCEPT, DEAD_LETTER_TOPIC, LOCK_DURATION, Queue, REJECT, RELEASE};
-use crate::common::encode_frame;
-use crate::configs::{TOPIC, alter_config};
+use crate::common::{ConfigResource, encode_frame};
 use crate::faulty_store::FaultyStore;
 use crate::simulated::Simulation;
-use crate::simulated::requests::create_partitions;
 
 /// A broker whose writes can be held back.
 struct SlowBroker(Arc<FaultyStore>);
@@ -78,7 +76,7 @@ fn start_offsets_stay_charged_until_they_are_written_even_if_the_consumer_discon
     run_with_slow_broker(OTHER, |mut queue, slow| async move {
         let mut a = queue.consumer(OTHER, "a").await;
         assert_eq!(a.poll().await, [(0, 1, 1)]);
-        queue.admin.call(&create_partitions("t", 2_000), 3).await;
+        queue.admin.create_partitions("t", 2_000).await;
         a.partition = 1;
         wait(1).await;
         let used_bytes = || queue.servers[OTHER].limits.memory.usage().used_bytes;
@@ -157,7 +155,7 @@ fn late_rejection_obeys_a_dead_letter_queue_that_was_set_meanwhile() {
         slow.stall();
         let (late, ()) = tokio::join!(a.acknowledge(&[(0, 1, REJECT)]), async {
             wait(1).await;
-            alter_config(&mut queue.admin, (32, "g"), DEAD_LETTER_TOPIC, Some("dlq.t")).await;
+            queue.admin.set_config(ConfigResource::Group("g"), DEAD_LETTER_TOPIC, "dlq.t").await;
             slow.resume();
         });
         assert_eq!((late, queue.dead_letters().await.len()), (0, 2));
@@ -198,7 +196,7 @@ fn rejected_records_wait_while_the_dead_letter_topic_is_unusable() {
             wait(2).await;
             assert_eq!((a.try_poll().await, queue.progress().await), (vec![], Some((0, 2))));
         }
-        alter_config(&mut queue.admin, (TOPIC, "dlq.t"), ENABLE, Some("true")).await;
+        queue.admin.set_config(ConfigResource::Topic("dlq.t"), ENABLE, "true").await;
         assert_eq!(queue.dead_letters().await.len(), 2);
 
         // Removing the dead-letter topic from the group's config drops the waiting records.

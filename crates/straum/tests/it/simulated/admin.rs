@@ -13,11 +13,10 @@ use straum_check::history::{
 use tokio::time::{sleep, timeout};
 
 use super::BrokersByPort;
-use super::requests::{
-    TOPIC, create_partitions, create_topic, delete_topic, describe_configs, metadata, set_config,
-    topic_config_overrides,
+use crate::common::{
+    Client, ConfigResource, alter_config_request, create_partitions_request, create_topic_request,
+    delete_topic_request, describe_configs_request, metadata_request, topic_config_overrides,
 };
-use crate::common::Client;
 
 /// The number of requests per client.
 const REQUESTS_PER_CLIENT: usize = 8;
@@ -139,25 +138,29 @@ async fn send_admin_request(
 ) -> Option<i16> {
     Some(match request {
         AdminRequest::CreateTopic { partitions } => {
-            client.try_call(&create_topic(topic, *partitions), 4).await?.topics[0].error_code
+            client.try_call(&create_topic_request(topic, *partitions), 4).await?.topics[0]
+                .error_code
         }
         AdminRequest::CreatePartitions { count } => {
-            client.try_call(&create_partitions(topic, *count), 3).await?.results[0].error_code
+            client.try_call(&create_partitions_request(topic, *count), 3).await?.results[0]
+                .error_code
         }
         AdminRequest::SetConfig { name, value } => {
-            let request = set_config((TOPIC, topic), name, value);
+            let request = alter_config_request(ConfigResource::Topic(topic), name, Some(value));
             client.try_call(&request, 1).await?.responses[0].error_code
         }
         AdminRequest::DeleteTopic => {
-            client.try_call(&delete_topic(topic), 5).await?.responses[0].error_code
+            client.try_call(&delete_topic_request(topic), 5).await?.responses[0].error_code
         }
         AdminRequest::Metadata { partitions } => {
-            let described = client.try_call(&metadata(topic, false), 12).await?.topics.remove(0);
+            let described =
+                client.try_call(&metadata_request(topic, false), 12).await?.topics.remove(0);
             *partitions = described.partitions.len().try_into().unwrap();
             described.error_code
         }
         AdminRequest::DescribeConfigs { configs } => {
-            let described = client.try_call(&describe_configs(topic), 4).await?;
+            let described =
+                client.try_call(&describe_configs_request(ConfigResource::Topic(topic)), 4).await?;
             *configs = topic_config_overrides(&described);
             described.results[0].error_code
         }

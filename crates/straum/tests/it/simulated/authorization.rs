@@ -10,9 +10,10 @@ use straum_broker::metadata::acls::AclOptions;
 use straum_protocol::acl::Operation;
 
 use super::Simulation;
-use super::requests::{create_topic, join_group};
-use crate::authorization::{allow_request, any_acl, topic_resource};
-use crate::common::{encode_frame, fetch_request, produce_request};
+use crate::common::{
+    allow_request, any_acl, create_topic_request, encode_frame, fetch_request, join_group_request,
+    produce_request, topic_resource,
+};
 
 fn grant_to_bob() -> CreateAclsRequest {
     allow_request("User:bob", Operation::Read, topic_resource("t"))
@@ -28,7 +29,7 @@ fn simulation_with_acls(ports: &[u16]) -> Simulation {
         simulation.advance(Duration::from_secs(1));
     }
     simulation.advance(Duration::from_secs(10));
-    simulation.call(1, create_topic("u", 1), 7);
+    simulation.call(1, create_topic_request("u", 1), 7);
     simulation
 }
 
@@ -74,7 +75,8 @@ fn long_poll_and_request_behind_it_outlast_a_change_of_acls() {
 #[test]
 fn long_rebalance_outlasts_a_change_of_acls() {
     let mut simulation = simulation_with_acls(&[1]);
-    let join = join_group("g").with_session_timeout_ms(40_000).with_rebalance_timeout_ms(40_000);
+    let join =
+        join_group_request("g").with_session_timeout_ms(40_000).with_rebalance_timeout_ms(40_000);
     assert_eq!(simulation.call(1, join.clone(), 3).unwrap().error_code, 0);
     let mut client = simulation.client(1);
     let joined = simulation.runtime.spawn(async move { client.call(&join, 3).await });

@@ -30,8 +30,7 @@ use tokio::time::sleep;
 
 use super::Simulation;
 use super::load::{Load, request};
-use super::requests::{TOPIC, set_config};
-use crate::common::partition_log_name;
+use crate::common::{ConfigResource, alter_config_request, partition_log_name};
 use crate::faulty_store::FaultyStore;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -357,8 +356,9 @@ fn nothing_is_lost_or_duplicated_under_random_database_faults() {
 fn upload_delays_only_diskless_topics_and_partitions_stay_in_order() {
     let mut scenario = Scenario::new(JournalProfile::DatabaseAndBucket, None);
     let set_diskless = |scenario: &mut Scenario, value| {
-        let response =
-            scenario.simulation.call(1, set_config((TOPIC, "t"), "diskless.enable", value), 1);
+        let request =
+            alter_config_request(ConfigResource::Topic("t"), "diskless.enable", Some(value));
+        let response = scenario.simulation.call(1, request, 1);
         assert_eq!(response.unwrap().responses[0].error_code, 0);
     };
     set_diskless(&mut scenario, "true");

@@ -3,15 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kafka_protocol::messages::DescribeConfigsRequest;
-use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use straum_broker::broker::{Broker, BrokerOptions};
 use straum_broker::metadata::acls::AclOptions;
 
 use super::Simulation;
-use super::requests::{create_topic, delete_topic};
-use crate::common::str_bytes;
-use crate::configs::{BROKER, alter_config_request};
+use crate::common::{
+    ConfigResource, alter_config_request, create_topic_request, delete_topic_request,
+    describe_configs_request, str_bytes,
+};
 
 fn empty_simulation() -> Simulation {
     Simulation { exits: Some(BTreeMap::new()), ..Simulation::new(0) }
@@ -38,20 +37,16 @@ fn with_config(name: &str, value: &str) -> BrokerOptions {
 }
 
 fn alter(simulation: &mut Simulation, port: u16, config: &str, value: Option<&str>) -> i16 {
-    let request = alter_config_request((BROKER, ""), config, value);
+    let request = alter_config_request(ConfigResource::Cluster, config, value);
     simulation.call(port, request, 1).unwrap().responses[0].error_code
 }
 
 /// Returns the values of `log.retention.ms` in order of precedence, each with its source.
 fn retention_synonyms(simulation: &mut Simulation, port: u16) -> Vec<(String, i8)> {
     let id = simulation.read_broker_state(port, Broker::node_id).to_string();
-    let resource = DescribeConfigsResource::default()
-        .with_resource_type(BROKER)
-        .with_resource_name(str_bytes(&id))
-        .with_configuration_keys(Some(vec![str_bytes("log.retention.ms")]));
-    let request = DescribeConfigsRequest::default()
-        .with_resources(vec![resource])
-        .with_include_synonyms(true);
+    let mut request =
+        describe_configs_request(ConfigResource::Broker(&id)).with_include_synonyms(true);
+    request.resources[0].configuration_keys = Some(vec![str_bytes("log.retention.ms")]);
     let config = simulation.call(port, request, 4).unwrap().results.remove(0).configs.remove(0);
     config.synonyms.into_iter().map(|it| (it.value.unwrap().to_string(), it.source)).collect()
 }
@@ -187,14 +182,15 @@ fn delayed_deletion_spares_a_recreated_topic() {
     let mut simulation = empty_simulation();
     let slow = simulation.start_broker();
     let fast = simulation.start_broker();
-    simulation.call(slow, create_topic("again", 1), 7);
+    simulation.call(slow, create_topic_request("again", 1), 7);
     simulation.set_store_read_only(slow, true);
     let mut client = simulation.client(slow);
-    let delayed =
-        simulation.runtime.spawn(async move { client.call(&delete_topic("again"), 5).await });
+    let delayed = simulation
+        .runtime
+        .spawn(async move { client.call(&delete_topic_request("again"), 5).await });
     simulation.advance(Duration::from_millis(200));
-    simulation.call(fast, delete_topic("again"), 5);
-    simulation.call(fast, create_topic("again", 1), 7);
+    simulation.call(fast, delete_topic_request("again"), 5);
+    simulation.call(fast, create_topic_request("again", 1), 7);
 
     simulation.set_store_read_only(slow, false);
     simulation.wait_for(delayed).unwrap();

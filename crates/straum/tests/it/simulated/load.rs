@@ -43,7 +43,7 @@ impl Load {
             let records = decode_fetched(response.responses[0].partitions[0].records.as_ref()?);
             seen.lock()
                 .unwrap()
-                .extend(records.into_iter().map(|(offset, (.., value))| (offset, value.unwrap())));
+                .extend(records.into_iter().map(|record| (record.offset, record.value.unwrap())));
             Some(())
         });
     }
@@ -65,11 +65,11 @@ impl Load {
             let mut stored = BTreeMap::new();
             let mut offset = 0;
             loop {
-                let records = decode_fetched(&client.fetch("t", offset).await.2);
-                let Some((last, _)) = records.last() else { return stored };
-                offset = last.cast_signed() + 1;
+                let records = decode_fetched(&client.fetch("t", offset).await.records);
+                let Some(last) = records.last() else { return stored };
+                offset = last.offset.cast_signed() + 1;
                 stored.extend(
-                    records.into_iter().map(|(offset, (.., value))| (offset, value.unwrap())),
+                    records.into_iter().map(|record| (record.offset, record.value.unwrap())),
                 );
             }
         });

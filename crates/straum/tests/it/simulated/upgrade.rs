@@ -11,8 +11,7 @@ use straum_broker::metadata::cluster_version::{ClusterVersion, SupportedVersions
 use super::load::Load;
 use super::member::{PARTITIONS, RebalanceProtocol};
 use super::{GROUPS, Simulation, broker_options};
-use crate::admin::update_feature;
-use crate::common::api_versions_request;
+use crate::common::{api_versions_request, update_feature_request};
 
 const PORTS: [u16; 3] = [1, 2, 3];
 const OLD: u16 = 1;
@@ -43,7 +42,7 @@ fn restart(simulation: &mut Simulation, load: &mut Load, port: u16, max: u16) {
 
 /// Returns the error message, if any.
 fn set_version(simulation: &mut Simulation, port: u16, level: u16) -> Option<String> {
-    let request = update_feature(ClusterVersion::FEATURE, level.cast_signed());
+    let request = update_feature_request(ClusterVersion::FEATURE, level.cast_signed());
     let response = simulation.call(port, request, 2).unwrap();
     assert!([0, InvalidUpdateVersion.code()].contains(&response.error_code));
     response.error_message.map(|message| message.to_string())
@@ -78,7 +77,7 @@ fn cluster_is_upgraded_broker_by_broker_under_load() {
         let error = set_version(simulation, 1, NEW).unwrap();
         assert!(error.ends_with(&format!("broker {id} supports at most version 1")), "{error}");
         restart(simulation, load, 3, NEW);
-        let request = update_feature(ClusterVersion::FEATURE, NEW.cast_signed());
+        let request = update_feature_request(ClusterVersion::FEATURE, NEW.cast_signed());
         let response = simulation.call(1, request.with_validate_only(true), 2).unwrap();
         assert_eq!(response.error_code, 0);
         assert_eq!(PORTS.map(|port| version(simulation, port)), [OLD; 3]);

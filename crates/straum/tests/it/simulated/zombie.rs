@@ -13,8 +13,10 @@ use tokio::time::{Instant, sleep};
 
 use super::BrokersByPort;
 use super::member::CoordinatorClient;
-use super::requests::{commit_transaction, init_producer, join_group, stage_offset};
-use crate::common::{Client, group_id, offset_commit_request, offset_fetch_request};
+use crate::common::{
+    Client, ProducerIdAndEpoch, end_txn_request, group_id, init_producer_id_request,
+    join_group_request, offset_commit_request, offset_fetch_request, txn_offset_commit_request,
+};
 
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -29,7 +31,7 @@ pub(crate) struct ZombieMember {
 
 /// Joins a group and waits for the rebalance to complete.
 async fn join(coordinator: &mut CoordinatorClient, id: &str) -> JoinGroupResponse {
-    let mut request = join_group(id);
+    let mut request = join_group_request(id);
     loop {
         let joined = coordinator.call(&request, 5, |response| response.error_code).await;
         if joined.error_code == 0 {
@@ -107,12 +109,14 @@ impl ZombieMember {
         let mut coordinator = CoordinatorClient::new(Arc::clone(&self.network), &id);
         for offset in (1..).step_by(2).take_while(|_| Instant::now() < end) {
             sleep(COMMIT_INTERVAL).await;
-            let producer =
-                coordinator.call(&init_producer(&id), 5, |response| response.error_code).await;
+            let producer = coordinator
+                .call(&init_producer_id_request(&id), 5, |response| response.error_code)
+                .await;
             if producer.error_code != 0 {
                 continue;
             }
-            let stage = stage_offset((&id, &producer), &self.group, "t", offset)
+            let producer = ProducerIdAndEpoch::from(&producer);
+            let stage = txn_offset_commit_request(&id, producer, &self.group, "t", offset)
                 .with_member_id(self.joined.member_id.clone())
                 .with_generation_id(self.joined.generation_id);
             // Ending the transaction now would fence the request that is still in the broker's
@@ -123,12 +127,12 @@ impl ZombieMember {
                 sleep(COMMIT_INTERVAL).await;
             }
             coordinator
-                .call(&commit_transaction((&id, &producer)), 5, |response| response.error_code)
+                .call(&end_txn_request(&id, producer, true), 5, |response| response.error_code)
                 .await;
         }
         // Abort any transaction that is still open.
         while coordinator
-            .call(&init_producer(&id), 5, |response| response.error_code)
+            .call(&init_producer_id_request(&id), 5, |response| response.error_code)
             .await
             .error_code
             != 0

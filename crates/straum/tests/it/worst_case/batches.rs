@@ -9,7 +9,7 @@ use straum_protocol::batch::{EMPTY_HEADER, HEADER_BYTES, encode_header};
 use straum_protocol::compression::Codec;
 use straum_protocol::records::put_record;
 
-use crate::common::{NON_IDEMPOTENT, ProducerFields, batch, batch_from_body};
+use crate::common::{BatchTimes, NON_IDEMPOTENT, ProducerFields, batch, batch_from_body};
 
 /// A bomb repeats the compressed form of this many zeros.
 const ZEROS: &[u8] = &[0; 32 * 1024];
@@ -30,7 +30,7 @@ pub(super) fn crowded_batch(count: u32) -> Bytes {
     for index in 0..count {
         put_record(0, index, &[u8::from(index % 2 == 0), 0, 0], &mut body);
     }
-    batch_from_body(NON_IDEMPOTENT, count as usize, (now_ms(), now_ms()), 0, &body)
+    batch_from_body(NON_IDEMPOTENT, count as usize, BatchTimes::at(now_ms()), 0, &body)
 }
 
 /// Builds a batch for each codec that decompresses to about `bytes`, unless it would exceed the
@@ -51,7 +51,7 @@ pub(super) fn bombs(bytes: usize) -> Vec<Bytes> {
         (4, zstd(23, &head, repeats)),
         (4, zstd(26, &head, repeats)),
     ];
-    let times = (now_ms(), now_ms());
+    let times = BatchTimes::at(now_ms());
     let batches =
         bodies.map(|(codec, body)| batch_from_body(NON_IDEMPOTENT, 1, times, codec, &body));
     batches.into_iter().filter(|batch| batch.len() < 1 << 20).collect()

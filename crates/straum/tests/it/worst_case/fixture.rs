@@ -8,20 +8,22 @@ use futures_util::future::join_all;
 use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
 use kafka_protocol::messages::create_topics_request::CreatableTopic;
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
-use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::offset_commit_request::{
     OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
 use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
 use kafka_protocol::messages::{
     AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, CreateTopicsRequest, DeleteTopicsRequest,
-    InitProducerIdRequest, JoinGroupRequest, ListGroupsRequest, MetadataRequest,
-    OffsetCommitRequest, ProducerId, SyncGroupRequest, TransactionalId,
+    JoinGroupRequest, ListGroupsRequest, MetadataRequest, OffsetCommitRequest, ProducerId,
+    SyncGroupRequest, TransactionalId,
 };
 use uuid::Uuid;
 
 use super::batches::{bombs, crowded_batch, plain_batch};
-use crate::common::{Client, NON_IDEMPOTENT, group_id, produce_request, str_bytes, topic_name};
+use crate::common::{
+    Client, NON_IDEMPOTENT, ProducerFields, group_id, init_producer_id_request, metadata_request,
+    str_bytes, topic_name,
+};
 
 /// The name of the well-behaved client's topic and group, which no generated request names.
 pub(super) const BYSTANDER: &str = "bystander";
@@ -121,15 +123,14 @@ impl Fixture {
         let partitions = 0..i32::try_from(self.topics[0].partitions).unwrap();
         let batches: Vec<_> = partitions.map(|index| (index, self.small_batch.clone())).collect();
         for batches in batches.chunks(500) {
-            let produced = client.call(&produce_request("t0", batches.to_vec()), 9).await;
+            let produced = client.produce_batches("t0", batches.to_vec()).await;
             assert!(produced.responses[0].partition_responses.iter().all(|p| p.error_code == 0));
         }
         for _ in 0..20 {
             assert_eq!(client.produce("t0", self.large_batches[1].clone()).await.error_code, 0);
         }
         for _ in 0..100 {
-            let request = InitProducerIdRequest::default().with_transactional_id(None);
-            let producer = (client.call(&request, 4).await.producer_id.0, 0, 0);
+            let producer = ProducerFields::first_epoch(client.init_producer_id().await, 0);
             assert_eq!(client.produce("t0", plain_batch(producer, 10)).await.error_code, 0);
         }
     }
@@ -211,19 +212,14 @@ impl Fixture {
 
 async fn look_up_ids(client: &mut Client, topics: &mut [Topic]) -> Option<()> {
     for topic in topics {
-        let named = MetadataRequestTopic::default().with_name(Some(topic_name(&topic.name)));
-        let request = MetadataRequest::default()
-            .with_topics(Some(vec![named]))
-            .with_allow_auto_topic_creation(false);
+        let request = metadata_request(&topic.name, false);
         topic.id = client.try_call(&request, 12).await?.topics[0].topic_id;
     }
     Some(())
 }
 
 async fn init_transaction(client: &mut Client, id: String) -> Option<Transaction> {
-    let request = InitProducerIdRequest::default()
-        .with_transactional_id(Some(TransactionalId(str_bytes(&id))))
-        .with_transaction_timeout_ms(900_000);
+    let request = init_producer_id_request(&id).with_transaction_timeout_ms(900_000);
     let response =
         client.try_call(&request, 4).await.filter(|response| response.error_code == 0)?;
     Some(Transaction { id, producer_id: response.producer_id.0, epoch: response.producer_epoch })
