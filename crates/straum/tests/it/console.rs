@@ -301,7 +301,7 @@ async fn paged_search_returns_each_match_once_in_both_directions() {
                     .map(|text| text[1..].parse::<u32>().unwrap()),
             );
             ranges = response["ranges"].clone();
-            page_count = page_count + 1;
+            page_count += 1;
             if response["remaining"] == 0 {
                 break;
             }
