@@ -61,7 +61,7 @@ impl Client {
         Ok(bindings)
     }
 
-    /// Creates bindings. One that exists already is not an error.
+    /// Creates bindings. A binding that exists already is not an error.
     pub async fn create_acls(&self, bindings: &[AclBinding]) -> Result<()> {
         let creations = bindings.iter().map(|AclBinding { resources, entry }| {
             AclCreation::default()
@@ -80,7 +80,7 @@ impl Client {
         Ok(())
     }
 
-    /// Deletes exactly these bindings. One that does not exist is not an error.
+    /// Deletes exactly these bindings. A binding that does not exist is not an error.
     pub async fn delete_acls(&self, bindings: &[AclBinding]) -> Result<()> {
         let filters = bindings.iter().map(|AclBinding { resources, entry }| {
             DeleteAclsFilter::default()

@@ -63,11 +63,20 @@ pub struct OpenTransaction {
     pub partitions: Vec<TopicPartition>,
 }
 
+/// The open transactions of one broker, or of several.
+#[derive(Clone, Debug, Default)]
+pub struct OpenTransactions {
+    /// The number of open transactions, including those that `oldest` omits.
+    pub count: usize,
+    /// The oldest transactions, by ascending start time.
+    pub oldest: Vec<OpenTransaction>,
+}
+
 #[expect(clippy::missing_errors_doc, reason = "`Client` documents them")]
 impl Client {
     /// Returns the cluster's id and its live brokers.
     pub async fn describe_cluster(&self) -> Result<Cluster> {
-        Ok(self.metadata(Some(&[])).await?.0)
+        Ok(self.metadata(Some(&[])).await?.cluster)
     }
 
     /// Runs an idempotent operation at every live broker, and returns the results by node id. A
@@ -112,7 +121,7 @@ impl Client {
         &self,
         max_transactions: usize,
         max_partitions: usize,
-    ) -> Result<Results<i32, (usize, Vec<OpenTransaction>)>> {
+    ) -> Result<Results<i32, OpenTransactions>> {
         self.at_each_broker(|broker| async move {
             let request =
                 ListTransactionsRequest::default().with_state_filters(vec![wire_string("Ongoing")]);
@@ -132,11 +141,16 @@ impl Client {
                 partitions: state
                     .topics
                     .iter()
-                    .flat_map(|it| it.partitions.iter().map(|n| TopicPartition::new(&it.topic, *n)))
+                    .flat_map(|topic| {
+                        topic
+                            .partitions
+                            .iter()
+                            .map(|index| TopicPartition::new(&topic.topic, *index))
+                    })
                     .take(max_partitions)
                     .collect(),
             });
-            Ok((states.len(), oldest.collect()))
+            Ok(OpenTransactions { count: states.len(), oldest: oldest.collect() })
         })
         .await
     }

@@ -35,12 +35,19 @@ pub enum ConfigResource<'a> {
 }
 
 impl ConfigResource<'_> {
-    fn type_and_name(self) -> (i8, String) {
+    fn resource_type(self) -> i8 {
         match self {
-            Self::Topic(name) => (TOPIC, name.to_owned()),
-            Self::Group(id) => (GROUP, id.to_owned()),
-            Self::Broker(broker) => (BROKER, broker.id.to_string()),
-            Self::Cluster => (BROKER, String::new()),
+            Self::Topic(_) => TOPIC,
+            Self::Group(_) => GROUP,
+            Self::Broker(_) | Self::Cluster => BROKER,
+        }
+    }
+
+    fn name(self) -> String {
+        match self {
+            Self::Topic(name) | Self::Group(name) => name.to_owned(),
+            Self::Broker(broker) => broker.id.to_string(),
+            Self::Cluster => String::new(),
         }
     }
 
@@ -85,19 +92,26 @@ pub enum ConfigSource {
     Default,
 }
 
+impl ConfigSource {
+    /// Converts the `config_source` of a `DescribeConfigs` response.
+    fn from_code(code: i8) -> Self {
+        match code {
+            1 => Self::Topic,
+            2 => Self::Broker,
+            3 => Self::Cluster,
+            4 => Self::Static,
+            8 => Self::Group,
+            _ => Self::Default,
+        }
+    }
+}
+
 fn to_configs(resource: ConfigResource<'_>, result: &DescribeConfigsResult) -> Result<Vec<Config>> {
     check(result.error_code, result.error_message.as_ref(), || resource.subject())?;
     let configs = result.configs.iter().map(|config| Config {
         name: config.name.to_string(),
         value: config.value.as_deref().map(str::to_owned),
-        source: match config.config_source {
-            1 => ConfigSource::Topic,
-            2 => ConfigSource::Broker,
-            3 => ConfigSource::Cluster,
-            4 => ConfigSource::Static,
-            8 => ConfigSource::Group,
-            _ => ConfigSource::Default,
-        },
+        source: ConfigSource::from_code(config.config_source),
         is_read_only: config.read_only,
     });
     let mut configs: Vec<_> = configs.collect();
@@ -106,11 +120,10 @@ fn to_configs(resource: ConfigResource<'_>, result: &DescribeConfigsResult) -> R
 }
 
 fn to_request_entry(resource: ConfigResource<'_>, names: &[&str]) -> DescribeConfigsResource {
-    let (resource_type, name) = resource.type_and_name();
     let names = (!names.is_empty()).then(|| names.iter().map(|name| wire_string(name)).collect());
     DescribeConfigsResource::default()
-        .with_resource_type(resource_type)
-        .with_resource_name(wire_string(&name))
+        .with_resource_type(resource.resource_type())
+        .with_resource_name(wire_string(&resource.name()))
         .with_configuration_keys(names)
 }
 
@@ -155,10 +168,9 @@ impl Client {
                 .with_config_operation(if value.is_some() { SET } else { DELETE })
                 .with_value(value.as_deref().map(wire_string))
         });
-        let (resource_type, name) = resource.type_and_name();
         let entry = AlterConfigsResource::default()
-            .with_resource_type(resource_type)
-            .with_resource_name(wire_string(&name))
+            .with_resource_type(resource.resource_type())
+            .with_resource_name(wire_string(&resource.name()))
             .with_configs(changes.collect());
         let request = IncrementalAlterConfigsRequest::default().with_resources(vec![entry]);
         for result in self.send_once(&request).await?.responses {

@@ -39,6 +39,9 @@ const MAX_WAIT: Duration = Duration::from_millis(500);
 /// The time for which a single fetch waits for a quota before it fails.
 const MAX_THROTTLE: Duration = Duration::from_secs(2);
 
+/// The pause before a consumer's next fetch, after a fetch has failed.
+const FETCH_BACKOFF: Duration = Duration::from_millis(100);
+
 /// Topic ids by name. Newer brokers are asked by id, and never mistake a recreated topic for the
 /// deleted one (KIP-516).
 type TopicIds = BTreeMap<String, Uuid>;
@@ -69,6 +72,15 @@ pub struct Record<'a> {
     pub size_bytes: usize,
     /// The key, value and headers.
     pub content: RecordContent<'a>,
+}
+
+/// A batch that is corrupt, or too large to decompress.
+#[derive(Clone, Debug)]
+pub struct UnreadableBatch {
+    /// The offsets of the batch.
+    pub offsets: Range<i64>,
+    /// What is wrong with the batch.
+    pub error: ClientError,
 }
 
 impl Fetched {
@@ -102,11 +114,10 @@ impl Fetched {
         visit: impl FnMut(Record<'_>) -> ControlFlow<()>,
     ) -> Result<i64> {
         let visited = self.visit_records_with(|| Decompressor::new(max_batch_bytes), visit);
-        visited.map_err(|(_, error)| error)
+        visited.map_err(|batch| batch.error)
     }
 
     /// Like [`visit_records`](Self::visit_records), with the caller's decompressor for each batch.
-    /// An error comes with the offsets of its batch.
     ///
     /// # Errors
     /// Fails if a batch is corrupt, or too large to decompress.
@@ -114,14 +125,17 @@ impl Fetched {
         &self,
         decompressor: impl Fn() -> D,
         mut visit: impl FnMut(Record<'_>) -> ControlFlow<()>,
-    ) -> std::result::Result<i64, (Range<i64>, ClientError)> {
+    ) -> std::result::Result<i64, UnreadableBatch> {
         let mut aborted = AbortedBatchFilter::new(self.aborted.clone());
         for (offsets, bytes) in split_batches(&self.batches) {
             let unreadable = |reason: &str| {
                 let subject = Subject::partition(&self.partition);
                 let offset = offsets.start;
                 let line = format!("{subject}: the batch at offset {offset} {reason}");
-                (offset.cast_signed()..offsets.end.cast_signed(), ClientError::Invalid(line))
+                UnreadableBatch {
+                    offsets: offset.cast_signed()..offsets.end.cast_signed(),
+                    error: ClientError::Invalid(line),
+                }
             };
             if !has_valid_checksum(bytes) {
                 return Err(unreadable("is corrupt, or in a message format before Kafka 0.11"));
@@ -131,6 +145,7 @@ impl Fetched {
             if aborted.is_aborted(&payload) || is_control(bytes) || is_empty(bytes) {
                 continue;
             }
+
             let header = read_header(bytes).ok_or_else(|| unreadable("has an invalid header"))?;
             let body = decompressor()
                 .borrow()
@@ -167,21 +182,26 @@ impl Client {
     ) -> Results<TopicPartition, Fetched> {
         let partitions: Vec<_> = offsets.keys().cloned().collect();
         self.route(partitions, |leader, partitions| async move {
-            let offsets: Vec<_> =
-                partitions.into_iter().map(|it| (it.clone(), offsets[&it])).collect();
-            let ids: TopicIds = {
-                let state = self.state();
-                let id = |name| Some(state.topics.get(name)?.0);
-                offsets
-                    .iter()
-                    .map(|(it, _)| (it.topic.clone(), id(&it.topic).unwrap_or_default()))
-                    .collect()
-            };
+            let ids = self.cached_topic_ids(&partitions);
+            let with_offset = |partition: &TopicPartition| (partition.clone(), offsets[partition]);
+            let offsets: Vec<_> = partitions.iter().map(with_offset).collect();
             self.fetch_from(&leader, &offsets, &ids, isolation, Duration::ZERO, MAX_THROTTLE).await
         })
         .await
     }
 
+    /// Returns the ids of the partitions' topics. A topic that is not cached gets the nil id.
+    fn cached_topic_ids(&self, partitions: &[TopicPartition]) -> TopicIds {
+        let state = self.state();
+        let ids = partitions.iter().map(|TopicPartition { topic, .. }| {
+            let id = state.topics.get(topic).map(|routes| routes.id);
+            (topic.clone(), id.unwrap_or_default())
+        });
+        ids.collect()
+    }
+
+    /// Fetches once from a leader. If a quota rejects the fetch, it is repeated, until the waits
+    /// would add up to more than `max_throttle`.
     async fn fetch_from(
         &self,
         leader: &Endpoint,
@@ -191,9 +211,9 @@ impl Client {
         max_wait: Duration,
         mut max_throttle: Duration,
     ) -> Result<Results<TopicPartition, Fetched>> {
-        let entries = offsets.iter().map(|(it, offset)| {
-            let entry = FetchPartition::default().with_partition(it.partition);
-            (it, entry.with_fetch_offset(*offset).with_partition_max_bytes(MAX_FETCH_BYTES))
+        let entries = offsets.iter().map(|(partition, offset)| {
+            let entry = FetchPartition::default().with_partition(partition.partition);
+            (partition, entry.with_fetch_offset(*offset).with_partition_max_bytes(MAX_FETCH_BYTES))
         });
         let topics = by_topic(entries).map(|(name, entries)| {
             let id = ids.get(&**name).copied().unwrap_or_default();
@@ -205,6 +225,7 @@ impl Client {
             .with_max_bytes(MAX_FETCH_BYTES)
             .with_isolation_level(isolation as i8)
             .with_topics(topics.collect());
+
         let mut response = self.send_to(leader, &request).await?;
         while response.throttle_time_ms > 0 && response.responses.is_empty() {
             let throttle = Duration::from_millis(response.throttle_time_ms.unsigned_abs().into());
@@ -217,9 +238,11 @@ impl Client {
             response = self.send_to(leader, &request).await?;
         }
         check(response.error_code, None, || Subject::new("fetch"))?;
+
         let offsets: Offsets = offsets.iter().cloned().collect();
         let mut results = Results::new();
         for topic in response.responses {
+            // Newer versions of the response have the topic's id instead of its name.
             let by_id = ids.iter().find(|(_, id)| topic.topic.is_empty() && **id == topic.topic_id);
             let name = by_id.map_or(&**topic.topic, |(name, _)| name);
             for data in topic.partitions {
@@ -233,8 +256,14 @@ impl Client {
     }
 }
 
-/// A completed fetch: the leader, the partitions that were asked for, and the response.
-type Completion = (Endpoint, Vec<TopicPartition>, Result<Results<TopicPartition, Fetched>>);
+/// A completed fetch.
+#[derive(Debug)]
+struct Completion {
+    leader: Endpoint,
+    /// The partitions that were asked for.
+    partitions: Vec<TopicPartition>,
+    response: Result<Results<TopicPartition, Fetched>>,
+}
 
 /// A consumer of explicitly assigned partitions of one topic.
 #[derive(Debug)]
@@ -278,28 +307,31 @@ impl Consumer {
     /// consumer can be polled again. After `OFFSET_OUT_OF_RANGE`, it must be replaced.
     pub async fn poll(&mut self) -> Result<Vec<Fetched>> {
         let unlocated = self.locate().await;
-        if let Some((id, _)) = self.client.state().topics.get(&self.topic.name) {
-            self.topic.check_id(*id)?;
+        if let Some(routes) = self.client.state().topics.get(&self.topic.name) {
+            self.topic.check_id(routes.id)?;
         }
         self.start_fetches();
-        let (leader, partitions, response) = match (self.fetches.join_next().await, &unlocated) {
-            (Some(Ok(completion)), _) => completion,
-            (Some(Err(error)), _) => return Err(ClientError::Invalid(error.to_string())),
-            (None, Some(error)) => {
-                sleep(MAX_BACKOFF).await;
-                return Err(error.clone());
-            }
-            (None, None) => return std::future::pending().await,
-        };
+        let Completion { leader, partitions, response } =
+            match (self.fetches.join_next().await, &unlocated) {
+                (Some(Ok(completion)), _) => completion,
+                (Some(Err(error)), _) => return Err(ClientError::Invalid(error.to_string())),
+                (None, Some(error)) => {
+                    sleep(MAX_BACKOFF).await;
+                    return Err(error.clone());
+                }
+                (None, None) => return std::future::pending().await,
+            };
         self.in_flight.remove(&leader);
+
+        // Of several errors, the first that a retry would not cure is reported.
         let mut fetched = Vec::new();
         let mut error = response.as_ref().err().cloned();
         for result in response.into_iter().flat_map(Results::into_values) {
             match result {
                 Ok(data) if data.batches.is_empty() => {}
                 Ok(data) => fetched.push(data),
-                Err(new) if error.as_ref().is_none_or(ClientError::may_be_misrouted) => {
-                    error = Some(new);
+                Err(next_error) if error.as_ref().is_none_or(ClientError::may_be_misrouted) => {
+                    error = Some(next_error);
                 }
                 Err(_) => {}
             }
@@ -321,7 +353,10 @@ impl Consumer {
         if let Some(error) = unlocated.filter(|_| fetched.is_empty()) {
             return Err(error);
         }
-        self.positions.extend(fetched.iter().map(|it| (it.partition.clone(), it.next_offset())));
+
+        for data in &fetched {
+            self.positions.insert(data.partition.clone(), data.next_offset());
+        }
         self.start_fetches();
         Ok(fetched)
     }
@@ -336,7 +371,9 @@ impl Consumer {
     fn start_fetches(&mut self) {
         let busy: BTreeSet<_> = self.in_flight.values().flatten().collect();
         let mut by_leader = BTreeMap::<_, Vec<_>>::new();
-        for (partition, offset) in self.positions.iter().filter(|(it, _)| !busy.contains(it)) {
+        for (partition, offset) in
+            self.positions.iter().filter(|(partition, _)| !busy.contains(partition))
+        {
             let leader = self.client.state().leader(partition);
             if let Some(leader) = leader.filter(|leader| !self.in_flight.contains_key(leader)) {
                 by_leader.entry(leader).or_default().push((partition.clone(), *offset));
@@ -346,7 +383,8 @@ impl Consumer {
             // The first partitions can fill the response, so take turns.
             let first = fastrand::usize(..offsets.len());
             offsets.rotate_left(first);
-            let partitions: Vec<_> = offsets.iter().map(|(it, _)| it.clone()).collect();
+            let partitions: Vec<_> =
+                offsets.iter().map(|(partition, _)| partition.clone()).collect();
             self.in_flight.insert(leader.clone(), partitions.clone());
             let client = self.client.clone();
             let isolation = self.isolation;
@@ -354,13 +392,13 @@ impl Consumer {
             let ids = TopicIds::from([(self.topic.name.clone(), self.topic.id)]);
             self.fetches.spawn(async move {
                 if has_failed {
-                    sleep(MAX_BACKOFF / 5).await;
+                    sleep(FETCH_BACKOFF).await;
                 }
-                let max_wait = MAX_WAIT.min(client.0.request_timeout / 2);
+                let max_wait = MAX_WAIT.min(client.inner.request_timeout / 2);
                 let response = client
                     .fetch_from(&leader, &offsets, &ids, isolation, max_wait, Duration::MAX)
                     .await;
-                (leader, partitions, response)
+                Completion { leader, partitions, response }
             });
         }
     }

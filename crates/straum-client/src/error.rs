@@ -125,11 +125,12 @@ pub(super) fn check(
 ) -> Result<()> {
     let Some(code) = ResponseError::try_from_code(code) else { return Ok(()) };
     let mut error = subject().error(code);
-    // Kafka's messages for these repeat the code, or the whole request.
+    // Kafka's messages for denials and missing resources repeat the code, or the whole request.
     let is_informative = !error.is_denied() && !error.is_not_found();
     let message = message.filter(|text| !text.is_empty() && ***text != code.to_string());
-    if let (ClientError::Rejected { reason, .. }, Some(message), true) =
-        (&mut error, message, is_informative)
+    if is_informative
+        && let Some(message) = message
+        && let ClientError::Rejected { reason, .. } = &mut error
     {
         *reason = message.trim_end_matches('.').replace(char::is_control, " ");
     }

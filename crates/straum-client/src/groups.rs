@@ -31,10 +31,14 @@ const GROUPS_PER_REQUEST: usize = 500;
 /// The generation in an offset commit that does not come from a member.
 const NO_GENERATION: i32 = -1;
 
-/// The memory that describing a partition takes, in bytes, apart from the copies of its topic's name
-/// and of its owner's id, and the number of each.
+/// The memory that describing a partition takes, in bytes, apart from the copies of its topic's
+/// name and of its owner's id.
 const PARTITION_BYTES: usize = 512;
+
+/// The number of copies of its topic's name that describing a partition makes.
 const TOPIC_NAME_COPIES: usize = 8;
+
+/// The number of copies of its owner's id that describing a partition makes.
 const MEMBER_ID_COPIES: usize = 2;
 
 /// The factor by which a response grows, at most, when it is decoded.
@@ -52,6 +56,15 @@ pub struct ListedGroup {
     pub group_type: String,
     /// The state, such as `Stable` or `Empty`.
     pub state: String,
+}
+
+/// The groups of all brokers that responded.
+#[derive(Clone, Debug)]
+pub struct GroupListing {
+    /// The groups, sorted by id.
+    pub groups: Vec<ListedGroup>,
+    /// An error for each broker whose groups are missing.
+    pub errors: Vec<ClientError>,
 }
 
 /// A consumer group or a share group.
@@ -112,11 +125,17 @@ pub struct GroupPartition {
     pub member_id: Option<String>,
 }
 
-/// The memory that is left for describing groups, in bytes. Any member can assign itself any number
-/// of partitions, at four bytes each, whether they exist or not.
-struct Budget(AtomicUsize);
+/// The memory for describing groups. It needs a limit because any member can assign itself any
+/// number of partitions, at four bytes each, whether they exist or not.
+struct Budget {
+    remaining_bytes: AtomicUsize,
+}
 
 impl Budget {
+    fn new(max_bytes: usize) -> Self {
+        Self { remaining_bytes: max_bytes.into() }
+    }
+
     /// Takes the memory for a group's partitions, given the topic's name and the owner's id of each.
     fn charge<'a>(
         &self,
@@ -127,9 +146,9 @@ impl Budget {
             PARTITION_BYTES + TOPIC_NAME_COPIES * topic.len() + MEMBER_ID_COPIES * member_id.len()
         });
         let bytes = sizes.fold(0, usize::saturating_add);
-        let taken = self
-            .0
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(bytes));
+        let taken =
+            self.remaining_bytes
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(bytes));
         taken.map(drop).map_err(|_| {
             ClientError::TooLarge(format!("{} has too many partitions", Subject::group(group)))
         })
@@ -139,7 +158,13 @@ impl Budget {
 impl Group {
     /// Returns the total lag, or `None` if that of any partition is unknown.
     pub fn lag(&self) -> Option<i64> {
-        self.partitions.iter().try_fold(0_i64, |sum, it| Some(sum.saturating_add(it.lag?)))
+        self.partitions.iter().try_fold(0_i64, |sum, entry| Some(sum.saturating_add(entry.lag?)))
+    }
+
+    /// Returns the committed offsets of the partitions that have one.
+    pub fn into_committed_offsets(self) -> Offsets {
+        let entries = self.partitions.into_iter();
+        entries.filter_map(|entry| Some((entry.partition, entry.committed_offset?))).collect()
     }
 
     /// Returns whether this is a share group.
@@ -148,11 +173,15 @@ impl Group {
     }
 
     fn new(id: &str, group_type: &'static str, state: &str, members: Vec<Member>) -> Self {
-        let id = id.to_owned();
-        let state = state.to_owned();
-        let partitions = Vec::new();
-        let errors = Vec::new();
-        Self { id, group_type, state, coordinator: None, members, partitions, errors }
+        Self {
+            id: id.to_owned(),
+            group_type,
+            state: state.to_owned(),
+            coordinator: None,
+            members,
+            partitions: Vec::new(),
+            errors: Vec::new(),
+        }
     }
 
     fn from_consumer_group(
@@ -213,7 +242,9 @@ impl Group {
         let mut owners: BTreeMap<_, _> =
             committed.keys().map(|partition| (partition, None)).collect();
         for member in &self.members {
-            owners.extend(member.assignment.iter().map(|it| (it, Some(&member.member_id))));
+            owners.extend(
+                member.assignment.iter().map(|partition| (partition, Some(&member.member_id))),
+            );
         }
         let partitions = owners.into_iter().map(|(partition, owner)| GroupPartition {
             partition: partition.clone(),
@@ -266,9 +297,8 @@ fn to_offsets(group: &OffsetFetchResponseGroup, budget: &Budget) -> Result<Offse
 
 #[expect(clippy::missing_errors_doc, reason = "`Client` documents them")]
 impl Client {
-    /// Returns the groups of all brokers, sorted by id, and an error for each broker whose groups
-    /// are missing.
-    pub async fn list_groups(&self) -> Result<(Vec<ListedGroup>, Vec<ClientError>)> {
+    /// Lists the groups of all brokers.
+    pub async fn list_groups(&self) -> Result<GroupListing> {
         let responses = self.at_each_broker(|broker| async move {
             let response = self.send_to(&broker, &ListGroupsRequest::default()).await?;
             check(response.error_code, None, || Subject::new("groups"))?;
@@ -279,7 +309,9 @@ impl Client {
         for response in responses.await?.into_values() {
             match response {
                 Ok(listed) => {
-                    groups.extend(listed.into_iter().map(|it| (it.group_id.to_string(), it)));
+                    groups.extend(
+                        listed.into_iter().map(|group| (group.group_id.to_string(), group)),
+                    );
                 }
                 Err(error) => errors.push(error),
             }
@@ -290,7 +322,7 @@ impl Client {
             let group_type = group_type.to_ascii_lowercase();
             ListedGroup { id, group_type, state: group.group_state.to_string() }
         });
-        Ok((groups.collect(), errors))
+        Ok(GroupListing { groups: groups.collect(), errors })
     }
 
     /// Returns the members, offsets and lag of consumer groups.
@@ -306,12 +338,13 @@ impl Client {
         max_bytes: usize,
     ) -> Results<String, Group> {
         let mut groups = Results::new();
-        let budget = Budget(max_bytes.into());
+        let budget = Budget::new(max_bytes);
         for ids in ids.chunks(GROUPS_PER_REQUEST) {
             groups.extend(
                 self.route(ids.to_vec(), |to, ids| self.describe_groups_at(to, ids, &budget)).await,
             );
         }
+
         let entries = groups.values().flatten().flat_map(|group| &group.partitions);
         let partitions: BTreeSet<_> = entries.map(|entry| &entry.partition).collect();
         let partitions: Vec<_> = partitions.into_iter().cloned().collect();
@@ -346,7 +379,7 @@ impl Client {
     /// Returns a connection whose next response must fit in the budget.
     async fn connect_within(&self, coordinator: &Endpoint, budget: &Budget) -> Result<Connection> {
         let mut connection = self.connect(coordinator).await?;
-        connection.limit_response(budget.0.load(Ordering::Relaxed) / DECODING_FACTOR);
+        connection.limit_response(budget.remaining_bytes.load(Ordering::Relaxed) / DECODING_FACTOR);
         Ok(connection)
     }
 
@@ -360,11 +393,12 @@ impl Client {
         let mut offsets = self.fetch_offsets(&coordinator, &ids, budget).await?;
         let share_groups = groups.values().flatten().filter(|group| group.is_share());
         let share_ids: Vec<_> = share_groups.map(|group| group.id.clone()).collect();
-        let mut shares = self.fetch_share_partitions(&coordinator, &share_ids, budget).await?;
+        let mut share_partitions =
+            self.fetch_share_partitions(&coordinator, &share_ids, budget).await?;
         for (id, result) in &mut groups {
             let Ok(group) = result else { continue };
             group.coordinator = coordinator.id;
-            let filled = if let Some(partitions) = shares.remove(id) {
+            let filled = if let Some(partitions) = share_partitions.remove(id) {
                 partitions.map(|partitions| group.partitions = partitions)
             } else {
                 let offsets = offsets.remove(id).unwrap_or_else(|| Ok(Offsets::new()));
@@ -391,23 +425,27 @@ impl Client {
             Err(ClientError::Unsupported { .. }) => Vec::new(),
             response => response?.groups,
         };
-        let is_classic = [
+        let not_a_consumer_group = [
             ResponseError::GroupIdNotFound,
             ResponseError::UnsupportedVersion,
             ResponseError::InvalidGroupId,
         ];
         let mut groups: Results<_, _> = described
             .iter()
-            .filter(|group| !is_classic.iter().any(|error| error.code() == group.error_code))
+            .filter(|group| {
+                !not_a_consumer_group.iter().any(|error| error.code() == group.error_code)
+            })
             .map(|group| (group.group_id.to_string(), Group::from_consumer_group(group, budget)))
             .collect();
+
         let rest = ids.iter().filter(|id| !groups.contains_key(*id)).map(|id| group_id(id));
         let request = DescribeGroupsRequest::default().with_groups(rest.collect());
         for group in self.send_within(coordinator, &request, budget).await?.groups {
             groups.insert(group.group_id.to_string(), Group::from_classic_group(&group, budget));
         }
+
         let missing =
-            groups.iter().filter(|(_, it)| it.as_ref().is_err_and(ClientError::is_not_found));
+            groups.iter().filter(|(_, group)| group.as_ref().is_err_and(ClientError::is_not_found));
         let missing: Vec<_> = missing.map(|(id, _)| id.clone()).collect();
         groups.extend(self.describe_share_groups(coordinator, &missing, budget).await?);
         Ok(groups)
@@ -433,7 +471,7 @@ impl Client {
     /// Returns a group's committed offsets. A group that does not exist has none.
     pub async fn committed_offsets(&self, group: &str) -> Result<Offsets> {
         self.at_coordinator(group, |coordinator| async move {
-            let unlimited = Budget(usize::MAX.into());
+            let unlimited = Budget::new(usize::MAX);
             let mut groups =
                 self.fetch_offsets(&coordinator, &[group.to_owned()], &unlimited).await?;
             groups.remove(group).unwrap_or_else(|| Ok(Offsets::new()))
@@ -444,7 +482,7 @@ impl Client {
     /// Replaces committed offsets of a group, or the start offsets of a share group. A group that
     /// does not exist is created as a consumer group. Fails with `NON_EMPTY_GROUP` if it has members.
     pub async fn reset_offsets(&self, group: &str, offsets: &Offsets) -> Result<()> {
-        let Err(error) = self.commit_offsets(group, ("", NO_GENERATION), offsets).await else {
+        let Err(error) = self.commit_offsets(group, "", NO_GENERATION, offsets).await else {
             return Ok(());
         };
         match error.code() {
@@ -460,12 +498,14 @@ impl Client {
     pub(super) async fn commit_offsets(
         &self,
         group: &str,
-        (member_id, epoch): (&str, i32),
+        member_id: &str,
+        epoch: i32,
         offsets: &Offsets,
     ) -> Result<()> {
-        let entries = offsets.iter().map(|(it, offset)| {
-            let entry = OffsetCommitRequestPartition::default().with_partition_index(it.partition);
-            (it, entry.with_committed_offset(*offset))
+        let entries = offsets.iter().map(|(partition, offset)| {
+            let entry =
+                OffsetCommitRequestPartition::default().with_partition_index(partition.partition);
+            (partition, entry.with_committed_offset(*offset))
         });
         let topics = by_topic(entries).map(|(name, entries)| {
             OffsetCommitRequestTopic::default().with_name(name).with_partitions(entries)
@@ -488,7 +528,9 @@ impl Client {
         let request = &DeleteGroupsRequest::default().with_groups_names(vec![group_id(group)]);
         self.at_coordinator(group, |coordinator| async move {
             let results = self.send_to(&coordinator, request).await?.results;
-            results.iter().try_for_each(|it| check(it.error_code, None, || Subject::group(group)))
+            results
+                .iter()
+                .try_for_each(|result| check(result.error_code, None, || Subject::group(group)))
         })
         .await
     }

@@ -85,12 +85,16 @@ pub fn require_all<K: Ord, V>(results: Results<K, V>) -> Result<BTreeMap<K, V>> 
 /// Every operation can fail with a [`ClientError`] if a broker is unreachable or rejects it. All
 /// are cancel safe, although a canceled write may still take effect.
 #[derive(Clone)]
-pub struct Client(Arc<Shared>);
+pub struct Client {
+    inner: Arc<Inner>,
+}
 
-struct Shared {
+struct Inner {
     connector: Box<dyn Connector>,
     bootstrap: Vec<Endpoint>,
+    /// How long an operation is retried.
     timeout: Duration,
+    /// The limit on the wait for each connection and response.
     request_timeout: Duration,
     state: Mutex<State>,
 }
@@ -101,8 +105,9 @@ struct State {
     /// address or protocol is more likely than an outage.
     has_connected: bool,
     brokers: Vec<Endpoint>,
-    /// The id of each topic, and the leader of each of its partitions.
-    topics: HashMap<String, (Uuid, Vec<Option<Endpoint>>)>,
+    /// The cached routes of each topic, by name.
+    topics: HashMap<String, TopicRoutes>,
+    /// The cached coordinator of each group, by group id.
     coordinators: HashMap<String, Endpoint>,
     /// The connections without a request in flight, by address.
     idle: HashMap<String, Vec<Connection>>,
@@ -110,9 +115,16 @@ struct State {
     throttled_until: Option<Instant>,
 }
 
+/// What metadata last said about a topic.
+struct TopicRoutes {
+    id: Uuid,
+    /// The leader of each partition, by index, or `None` if the partition is offline.
+    leaders: Vec<Option<Endpoint>>,
+}
+
 impl State {
     fn leader(&self, partition: &TopicPartition) -> Option<Endpoint> {
-        let (_, leaders) = self.topics.get(&partition.topic)?;
+        let leaders = &self.topics.get(&partition.topic)?.leaders;
         leaders.get(usize::try_from(partition.partition).ok()?)?.clone()
     }
 
@@ -120,14 +132,15 @@ impl State {
     fn forget_broker(&mut self, address: &str) {
         self.idle.remove(address);
         self.coordinators.retain(|_, coordinator| coordinator.address != address);
-        self.topics
-            .retain(|_, (_, leaders)| leaders.iter().flatten().all(|it| it.address != address));
+        self.topics.retain(|_, routes| {
+            routes.leaders.iter().flatten().all(|leader| leader.address != address)
+        });
     }
 }
 
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Client").field("bootstrap", &self.0.bootstrap).finish_non_exhaustive()
+        f.debug_struct("Client").field("bootstrap", &self.inner.bootstrap).finish_non_exhaustive()
     }
 }
 
@@ -170,31 +183,27 @@ impl Client {
     ) -> Self {
         let bootstrap = bootstrap.iter().map(|address| Endpoint::bootstrap(address)).collect();
         let connector = Box::new(connector);
-        Self(Arc::new(Shared {
-            connector,
-            bootstrap,
-            timeout,
-            request_timeout,
-            state: Mutex::default(),
-        }))
+        let inner =
+            Inner { connector, bootstrap, timeout, request_timeout, state: Mutex::default() };
+        Self { inner: Arc::new(inner) }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn backoff(&self) -> Backoff {
-        Backoff { deadline: Instant::now() + self.0.timeout, interval: MIN_BACKOFF }
+        Backoff { deadline: Instant::now() + self.inner.timeout, interval: MIN_BACKOFF }
     }
 
     /// Returns the timeout that the client was created with.
     pub fn timeout(&self) -> Duration {
-        self.0.timeout
+        self.inner.timeout
     }
 
     /// Returns the time that a broker may spend on a request, in milliseconds.
     fn broker_timeout_ms(&self) -> i32 {
-        i32::try_from(self.0.timeout.as_millis()).unwrap_or(i32::MAX)
+        i32::try_from(self.inner.timeout.as_millis()).unwrap_or(i32::MAX)
     }
 
     /// Returns whether an operation that failed with `error` may succeed if it is repeated.
@@ -219,18 +228,20 @@ impl Client {
     async fn connect(&self, endpoint: &Endpoint) -> Result<Connection> {
         match self.take_idle(endpoint) {
             Some(connection) => Ok(connection),
-            None => self.0.connector.connect(endpoint, self.0.request_timeout).await,
+            None => self.inner.connector.connect(endpoint, self.inner.request_timeout).await,
         }
     }
 
     async fn connect_to_any(&self) -> Result<Connection> {
-        let mut endpoints = self.0.bootstrap.clone();
-        let is_new =
-            |broker: &&Endpoint| self.0.bootstrap.iter().all(|it| it.address != broker.address);
+        let mut endpoints = self.inner.bootstrap.clone();
+        let is_new = |broker: &&Endpoint| {
+            self.inner.bootstrap.iter().all(|known| known.address != broker.address)
+        };
         endpoints.extend(self.state().brokers.iter().filter(is_new).cloned());
         if let Some(connection) = endpoints.iter().find_map(|endpoint| self.take_idle(endpoint)) {
             return Ok(connection);
         }
+
         let mut first_error = None;
         let attempts = (0..).zip(endpoints).map(|(index, endpoint)| async move {
             if index > 0 {
@@ -273,7 +284,7 @@ impl Client {
             state.forget_broker(connection.address());
         }
         let response = response?;
-        connection.set_timeout(self.0.request_timeout);
+        connection.set_timeout(self.inner.request_timeout);
         state.has_connected = true;
         state.idle.entry(connection.address().to_owned()).or_default().push(connection);
         Ok(response)
@@ -288,7 +299,7 @@ impl Client {
     /// was only paused could still apply the first attempt, over a later change.
     async fn send_once<R: Request>(&self, request: &R) -> Result<R::Response> {
         let mut connection = self.retry(|| self.connect_to_any()).await?;
-        connection.set_timeout(self.0.timeout);
+        connection.set_timeout(self.inner.timeout);
         self.send_on(connection, request).await
     }
 
@@ -334,6 +345,7 @@ impl Client {
                     }
                 }
             }
+
             let requests = by_broker.iter().map(|(to, keys)| request(to.clone(), keys.clone()));
             let responses = join_all(requests.collect::<Vec<_>>()).await;
             for (keys, mut response) in by_broker.into_values().zip(responses) {
@@ -349,6 +361,7 @@ impl Client {
                     results.insert(key, result);
                 }
             }
+
             if retried.is_empty() || !backoff.has_time_left() {
                 break;
             }
@@ -425,12 +438,14 @@ impl Routed for String {
         for group in groups {
             let cached = client.state().coordinators.get(&group).cloned();
             uncached.extend(cached.is_none().then(|| group.clone()));
+            // The error remains only if FindCoordinator's response omits the group.
             let located_or_missing = cached.ok_or_else(|| group.moved());
             located.insert(group, located_or_missing);
         }
         if uncached.is_empty() {
             return located;
         }
+
         let keys = uncached.iter().map(|group| wire_string(group)).collect();
         match client.send(&FindCoordinatorRequest::default().with_coordinator_keys(keys)).await {
             Ok(response) => {
@@ -439,10 +454,8 @@ impl Routed for String {
                     *result = check(found.error_code, None, || Subject::group(&found.key))
                         .map(|()| Endpoint::broker(*found.node_id, &found.host, found.port));
                     if let Ok(coordinator) = result {
-                        client
-                            .state()
-                            .coordinators
-                            .insert(found.key.to_string(), coordinator.clone());
+                        let group = found.key.to_string();
+                        client.state().coordinators.insert(group, coordinator.clone());
                     }
                 }
             }

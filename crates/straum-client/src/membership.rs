@@ -32,7 +32,8 @@ const UNASSIGNED_INTERVAL: Duration = Duration::from_millis(200);
 pub struct Membership {
     client: Client,
     group: String,
-    topic: (String, Uuid),
+    topic_name: String,
+    topic_id: Uuid,
     member_id: String,
     epoch: i32,
     assigned: BTreeSet<i32>,
@@ -46,7 +47,8 @@ impl Membership {
         Self {
             client: client.clone(),
             group: group.to_owned(),
-            topic: (topic.name.clone(), topic.id),
+            topic_name: topic.name.clone(),
+            topic_id: topic.id,
             member_id: URL_SAFE_NO_PAD.encode(Uuid::new_v4()),
             epoch: JOIN_EPOCH,
             assigned: BTreeSet::new(),
@@ -61,7 +63,7 @@ impl Membership {
 
     /// Returns the partitions that the member owns.
     pub fn assignment(&self) -> Vec<TopicPartition> {
-        self.assigned.iter().map(|index| TopicPartition::new(&self.topic.0, *index)).collect()
+        self.assigned.iter().map(|index| TopicPartition::new(&self.topic_name, *index)).collect()
     }
 
     /// Returns when the next heartbeat is due.
@@ -86,12 +88,13 @@ impl Membership {
             Duration::from_millis(response.heartbeat_interval_ms.unsigned_abs().into());
         if let Some(assignment) = response.assignment {
             let topics = assignment.topic_partitions.into_iter();
-            let assigned =
-                topics.filter(|it| it.topic_id == self.topic.1).flat_map(|it| it.partitions);
+            let assigned = topics
+                .filter(|topic| topic.topic_id == self.topic_id)
+                .flat_map(|topic| topic.partitions);
             let assigned = assigned.collect();
             if self.assigned != assigned {
                 self.assigned = assigned;
-                interval = Duration::ZERO;
+                interval = Duration::ZERO; // The next heartbeat confirms the new assignment.
             }
         }
         if self.assigned.is_empty() {
@@ -104,8 +107,7 @@ impl Membership {
     /// Commits offsets. Returns `false` if the member's epoch is out of date, in which case it
     /// should commit again after a heartbeat.
     pub async fn commit(&self, offsets: &Offsets) -> Result<bool> {
-        match self.client.commit_offsets(&self.group, (&self.member_id, self.epoch), offsets).await
-        {
+        match self.client.commit_offsets(&self.group, &self.member_id, self.epoch, offsets).await {
             Err(error) if error.code().is_some_and(is_fenced) => Ok(false),
             result => result.map(|()| true),
         }
@@ -123,7 +125,7 @@ impl Membership {
 
     async fn send_heartbeat(&self, epoch: i32) -> Result<ConsumerGroupHeartbeatResponse> {
         let owned = TopicPartitions::default()
-            .with_topic_id(self.topic.1)
+            .with_topic_id(self.topic_id)
             .with_partitions(self.assigned.iter().copied().collect());
         let owned = if self.assigned.is_empty() { Vec::new() } else { vec![owned] };
         let request = &ConsumerGroupHeartbeatRequest::default()
@@ -131,7 +133,7 @@ impl Membership {
             .with_member_id(wire_string(&self.member_id))
             .with_member_epoch(epoch)
             .with_rebalance_timeout_ms(REBALANCE_TIMEOUT_MS)
-            .with_subscribed_topic_names(Some(vec![topic_name(&self.topic.0)]))
+            .with_subscribed_topic_names(Some(vec![topic_name(&self.topic_name)]))
             .with_topic_partitions(Some(owned));
         let send = |coordinator| async move {
             let response = self.client.send_to(&coordinator, request).await?;

@@ -13,6 +13,9 @@ use super::{Client, Results, TopicPartition, by_topic};
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 
+/// The offset that `ListOffsets` returns if no record is as recent as the timestamp.
+const NOT_FOUND: i64 = -1;
+
 /// The replica id of a client that is not a broker.
 const CONSUMER: BrokerId = BrokerId(-1);
 
@@ -69,10 +72,11 @@ impl Client {
                 self.list_offsets(partitions, LATEST, IsolationLevel::ReadCommitted).await
             }
             OffsetSpec::Time(time_ms) => {
-                // The ends come first, or a record that is appended in between would be skipped.
+                // The ends are listed first, or a record that is appended in between would be skipped.
                 let ends = list(LATEST).await;
                 let found = list(time_ms.max(0)).await.into_iter().zip(ends.into_values());
-                let or_end = |found: Result<i64>, end| if found == Ok(-1) { end } else { found };
+                let or_end =
+                    |found: Result<i64>, end| if found == Ok(NOT_FOUND) { end } else { found };
                 found.map(|((partition, found), end)| (partition, or_end(found, end))).collect()
             }
             OffsetSpec::Offset(offset) => {
@@ -104,6 +108,7 @@ impl Client {
             }
         }
         let ends = self.list_offsets(&partitions, LATEST, IsolationLevel::ReadUncommitted).await;
+        debug_assert!(ends.keys().eq(&partitions), "`route` returns a result for each key");
         for ((partition, end), offset) in ends.into_iter().zip(known) {
             combined.insert(partition, end.map(|end| combine(offset, end)));
         }
@@ -117,9 +122,10 @@ impl Client {
         isolation: IsolationLevel,
     ) -> Results<TopicPartition, i64> {
         self.route(partitions.to_vec(), |leader, partitions| async move {
-            let entries = partitions.iter().map(|it| {
-                let entry = ListOffsetsPartition::default().with_partition_index(it.partition);
-                (it, entry.with_timestamp(timestamp))
+            let entries = partitions.iter().map(|partition| {
+                let entry =
+                    ListOffsetsPartition::default().with_partition_index(partition.partition);
+                (partition, entry.with_timestamp(timestamp))
             });
             let topics = by_topic(entries).map(|(name, entries)| {
                 ListOffsetsTopic::default().with_name(name).with_partitions(entries)

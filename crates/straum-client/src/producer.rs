@@ -48,18 +48,45 @@ struct Queue {
     first_sequence: u32,
 }
 
+/// The first records of a queue, encoded as a batch.
+struct Batch {
+    /// The number of records.
+    count: u32,
+    bytes: Bytes,
+}
+
+/// The partition for records without a key. It changes after each [`MAX_BATCH_BYTES`] (KIP-794), so
+/// a few records stay in order.
+#[derive(Debug)]
+struct StickyPartition {
+    /// The index in [`Producer::partitions`].
+    index: usize,
+    /// The size of the records that have gone to this partition, in bytes.
+    used_bytes: usize,
+}
+
+impl StickyPartition {
+    /// Returns the index of the partition for a record of this size.
+    fn choose(&mut self, record_bytes: usize, partition_count: usize) -> usize {
+        if self.used_bytes >= MAX_BATCH_BYTES {
+            self.index = (self.index + 1) % partition_count.max(1);
+            self.used_bytes = 0;
+        }
+        self.used_bytes += record_bytes;
+        self.index
+    }
+}
+
 /// A producer that buffers records until it is flushed.
 #[derive(Debug)]
 pub struct Producer {
     client: Client,
     /// The partitions that records may go to.
     partitions: Vec<TopicPartition>,
-    /// The producer id and epoch.
-    identity: (u64, u16),
+    id: u64,
+    epoch: u16,
     queues: BTreeMap<TopicPartition, Queue>,
-    /// The index in `partitions` for records without a key, and the bytes that have gone there. It
-    /// advances after each [`MAX_BATCH_BYTES`] (KIP-794), so a few records stay in order.
-    sticky: (usize, usize),
+    sticky: StickyPartition,
     max_batch_bytes: usize,
     acknowledged: u64,
 }
@@ -71,7 +98,7 @@ impl Producer {
     pub async fn new(client: &Client, topic: &Topic, partition: Option<i32>) -> Result<Self> {
         let partitions = topic.select_partitions(partition)?;
         let request = &InitProducerIdRequest::default().with_transactional_id(None);
-        let identity = client.retry(|| async move {
+        let init = client.retry(|| async move {
             let response = client.send_once(request).await?;
             // The broker checks for the `Write` permission on any topic.
             if response.error_code == ResponseError::ClusterAuthorizationFailed.code() {
@@ -80,12 +107,17 @@ impl Producer {
                 );
             }
             check(response.error_code, None, || Subject::new("producer id"))?;
-            Ok((response.producer_id.cast_unsigned(), response.producer_epoch.cast_unsigned()))
+            Ok(response)
         });
+        let response = init.await?;
         Ok(Self {
-            identity: identity.await?,
             client: client.clone(),
-            sticky: (fastrand::usize(..partitions.len().max(1)), 0),
+            id: response.producer_id.cast_unsigned(),
+            epoch: response.producer_epoch.cast_unsigned(),
+            sticky: StickyPartition {
+                index: fastrand::usize(..partitions.len().max(1)),
+                used_bytes: 0,
+            },
             partitions,
             queues: BTreeMap::new(),
             max_batch_bytes: MAX_BATCH_BYTES,
@@ -104,13 +136,7 @@ impl Producer {
         let index = if let Some(key) = key {
             partition_for_key(key, lossless_cast(self.partitions.len())) as usize
         } else {
-            let (index, bytes) = &mut self.sticky;
-            if *bytes >= MAX_BATCH_BYTES {
-                *index = (*index + 1) % self.partitions.len().max(1);
-                *bytes = 0;
-            }
-            *bytes += content.len();
-            *index
+            self.sticky.choose(content.len(), self.partitions.len())
         };
         let partition = &self.partitions[index];
         match self.queues.get_mut(partition) {
@@ -125,31 +151,40 @@ impl Producer {
         let mut last_offsets = Offsets::new();
         loop {
             let mut batches = BTreeMap::new();
-            for (partition, queue) in self.queues.iter().filter(|(_, it)| !it.records.is_empty()) {
+            for (partition, queue) in
+                self.queues.iter().filter(|(_, queue)| !queue.records.is_empty())
+            {
                 batches.insert(partition.clone(), self.encode_batch(queue)?);
             }
             if batches.is_empty() {
                 return Ok(last_offsets);
             }
+
             let partitions: Vec<_> = batches.keys().cloned().collect();
             let send =
                 |leader, partitions| send_batches(&self.client, leader, partitions, &batches);
             let results = self.client.route(partitions, send).await;
+            debug_assert!(
+                results.keys().eq(batches.keys()),
+                "`route` returns a result for each key"
+            );
+
             let mut first_error = None;
-            for ((partition, result), (count, batch)) in results.into_iter().zip(batches.values()) {
+            for ((partition, result), batch) in results.into_iter().zip(batches.values()) {
+                let count = batch.count;
                 match result {
                     Ok(base_offset) => {
                         let queue = self.queues.entry(partition.clone()).or_default();
-                        queue.records.drain(..*count as usize);
+                        queue.records.drain(..count as usize);
                         queue.first_sequence = (queue.first_sequence + count) & SEQUENCE_MASK;
-                        self.acknowledged += u64::from(*count);
-                        last_offsets
-                            .insert(partition, base_offset.saturating_add(i64::from(*count) - 1));
+                        self.acknowledged += u64::from(count);
+                        let last_offset = base_offset.saturating_add(i64::from(count) - 1);
+                        last_offsets.insert(partition, last_offset);
                     }
                     Err(error)
-                        if *count > 1 && error.code() == Some(ResponseError::MessageTooLarge) =>
+                        if count > 1 && error.code() == Some(ResponseError::MessageTooLarge) =>
                     {
-                        self.max_batch_bytes = self.max_batch_bytes.min(batch.len()) / 2;
+                        self.max_batch_bytes = self.max_batch_bytes.min(batch.bytes.len()) / 2;
                     }
                     Err(error) => first_error = first_error.or(Some(error)),
                 }
@@ -158,8 +193,8 @@ impl Producer {
         }
     }
 
-    /// Encodes the first records of a queue, at least one. Returns their number and the batch.
-    fn encode_batch(&self, queue: &Queue) -> Result<(u32, Bytes)> {
+    /// Encodes the first records of a queue, at least one.
+    fn encode_batch(&self, queue: &Queue) -> Result<Batch> {
         let mut count = 0;
         let mut records = Vec::new();
         for content in &queue.records {
@@ -169,14 +204,18 @@ impl Producer {
             put_record(0, count, content, &mut records);
             count += 1;
         }
-        let (id, epoch) = self.identity;
+
         let now_ms = system::now().time_ms.cast_signed();
         let header =
             BatchHeader { count, base_time_ms: now_ms, max_time_ms: now_ms, ..EMPTY_HEADER };
-        let producer = ProducerSequence { id, epoch, first_sequence: queue.first_sequence };
+        let producer = ProducerSequence {
+            id: self.id,
+            epoch: self.epoch,
+            first_sequence: queue.first_sequence,
+        };
         let batch = encode_producer_batch(&header, producer, &records)
             .map_err(|_| ClientError::Invalid("a record exceeds 2 GiB".into()))?;
-        Ok((count, batch.into()))
+        Ok(Batch { count, bytes: batch.into() })
     }
 }
 
@@ -185,11 +224,14 @@ async fn send_batches(
     client: &Client,
     leader: Endpoint,
     partitions: Vec<TopicPartition>,
-    batches: &BTreeMap<TopicPartition, (u32, Bytes)>,
+    batches: &BTreeMap<TopicPartition, Batch>,
 ) -> Result<Results<TopicPartition, i64>> {
-    let entries = partitions.iter().map(|it| {
-        let batch = batches.get(it).map(|(_, batch)| batch.clone());
-        (it, PartitionProduceData::default().with_index(it.partition).with_records(batch))
+    let entries = partitions.iter().map(|partition| {
+        let batch = batches.get(partition).map(|batch| batch.bytes.clone());
+        (
+            partition,
+            PartitionProduceData::default().with_index(partition.partition).with_records(batch),
+        )
     });
     let topics = by_topic(entries).map(|(name, entries)| {
         TopicProduceData::default().with_name(name).with_partition_data(entries)
@@ -198,15 +240,17 @@ async fn send_batches(
         .with_acks(ACKS_ALL)
         .with_timeout_ms(client.broker_timeout_ms())
         .with_topic_data(topics.collect());
-    let mut results = Results::new();
+
     let response = client.send_to(&leader, &request).await?;
     if response.throttle_time_ms > 0 {
         client.throttle(Duration::from_millis(response.throttle_time_ms.unsigned_abs().into()));
     }
+
+    let mut results = Results::new();
     for topic in response.responses {
         for result in topic.partition_responses {
             let first_record = result.record_errors.first();
-            let message = first_record.and_then(|it| it.batch_index_error_message.as_ref());
+            let message = first_record.and_then(|error| error.batch_index_error_message.as_ref());
             let message = message.or(result.error_message.as_ref());
             let checked = check(result.error_code, message, || Subject::topic(&topic.name));
             let partition = TopicPartition::new(&topic.name, result.index);

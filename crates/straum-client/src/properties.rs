@@ -37,6 +37,12 @@ fn take_until(text: &str, is_delimiter: impl Fn(char) -> bool) -> (String, &str)
     (taken, rest.as_str())
 }
 
+/// Returns whether a line ends with an unescaped backslash, which joins it to the next line.
+fn is_continued(line: &str) -> bool {
+    let backslashes = line.chars().rev().take_while(|character| *character == '\\');
+    backslashes.count() % 2 == 1
+}
+
 /// Parses `sasl.jaas.config`, which has the form `class required name="value" ...;`.
 fn parse_jaas_options(config: &str) -> HashMap<String, String> {
     let mut rest = config.split_once(char::is_whitespace).map_or("", |(_, rest)| rest);
@@ -73,14 +79,16 @@ impl ClientProperties {
                 continue;
             }
             let mut line = line.to_owned();
-            while line.chars().rev().take_while(|character| *character == '\\').count() % 2 == 1 {
+            while is_continued(&line) {
                 line.pop();
                 let Some(next) = lines.next() else { break };
                 line.push_str(next);
             }
+
             let is_delimiter =
                 |character: char| character.is_whitespace() || character == '=' || character == ':';
             let (name, rest) = take_until(&line, is_delimiter);
+            // If the name ended at a space, a separator may still follow, as in `name = value`.
             let is_after_space = line[..line.len() - rest.len()].ends_with(char::is_whitespace);
             let value = rest.trim_start();
             let separated = value.strip_prefix(['=', ':']).filter(|_| is_after_space);

@@ -17,6 +17,12 @@ use super::wire_string;
 /// The mechanism whose password is a bearer token, and which needs no username.
 pub const OAUTHBEARER: &str = "OAUTHBEARER";
 
+/// The number of random bytes in a SCRAM nonce.
+const NONCE_BYTES: usize = 18;
+
+/// The message with which an OAUTHBEARER client acknowledges a rejection (RFC 7628, 3.2.3).
+const REJECTION_ACKNOWLEDGMENT: u8 = 0x01;
+
 /// What a client authenticates with.
 #[derive(Debug)]
 pub struct SaslCredentials {
@@ -59,7 +65,7 @@ pub(super) async fn authenticate(
             let token = [b"n,,\x01auth=Bearer ", &**password, b"\x01\x01"].concat();
             // A rejection comes as a challenge, which the client must acknowledge.
             if !send_token(connection, token).await?.is_empty() {
-                send_token(connection, vec![1]).await?;
+                send_token(connection, vec![REJECTION_ACKNOWLEDGMENT]).await?;
             }
             Ok(())
         }
@@ -73,15 +79,17 @@ async fn authenticate_with_scram(
     user: &str,
     password: &[u8],
 ) -> Result<()> {
-    let nonce = secure_random::<18>().ok_or_else(|| failure(connection, "no random nonce"))?;
+    let nonce =
+        secure_random::<NONCE_BYTES>().ok_or_else(|| failure(connection, "no random nonce"))?;
     let user = user.replace('=', "=3D").replace(',', "=2C");
     let nonce = STANDARD.encode(nonce);
     let client_first = format!("n={user},r={nonce}");
     let server_first = send_token(connection, format!("n,,{client_first}").into()).await?;
     let server_first = String::from_utf8_lossy(&server_first);
-    let (full_nonce, salt, iterations) = parse_challenge(&server_first, &nonce)
+    let Challenge { nonce: full_nonce, salt, iterations } = parse_challenge(&server_first, &nonce)
         .ok_or_else(|| failure(connection, "the broker sent an invalid SCRAM challenge"))?;
 
+    // `biws` is the header `n,,` in Base64, which means that there is no channel binding.
     let without_proof = format!("c=biws,r={full_nonce}");
     let auth_message = format!("{client_first},{server_first},{without_proof}").into_bytes();
     let (proof, signature) =
@@ -94,15 +102,25 @@ async fn authenticate_with_scram(
     Ok(())
 }
 
-/// Returns the nonce, salt and iteration count of a `server-first-message`. A low count would let
-/// an impostor crack the password from the proof.
-fn parse_challenge<'a>(message: &'a str, client_nonce: &str) -> Option<(&'a str, Vec<u8>, u32)> {
+/// The content of a `server-first-message`.
+#[derive(Debug, PartialEq, Eq)]
+struct Challenge<'a> {
+    /// The client's nonce, followed by the broker's.
+    nonce: &'a str,
+    salt: Vec<u8>,
+    iterations: u32,
+}
+
+/// Parses a `server-first-message`. A low iteration count is rejected, because it would let an
+/// impostor crack the password from the proof.
+fn parse_challenge<'a>(message: &'a str, client_nonce: &str) -> Option<Challenge<'a>> {
     let (nonce, rest) = message.strip_prefix("r=")?.split_once(",s=")?;
     let (salt, iterations) = rest.split_once(",i=")?;
     let iterations: i32 = iterations.parse().ok()?;
     let is_valid =
         nonce.starts_with(client_nonce) && (MIN_ITERATIONS..=MAX_ITERATIONS).contains(&iterations);
-    is_valid.then_some((nonce, STANDARD.decode(salt).ok()?, iterations.unsigned_abs()))
+    let salt = STANDARD.decode(salt).ok()?;
+    is_valid.then_some(Challenge { nonce, salt, iterations: iterations.unsigned_abs() })
 }
 
 async fn send_token(connection: &mut Connection, token: Vec<u8>) -> Result<Bytes> {
@@ -122,7 +140,10 @@ mod tests {
 
     #[test]
     fn challenge_must_extend_the_nonce_and_have_a_safe_iteration_count() {
-        assert_eq!(parse_challenge("r=ab,s=AQ==,i=4096", "a"), Some(("ab", vec![1], 4096)));
+        assert_eq!(
+            parse_challenge("r=ab,s=AQ==,i=4096", "a"),
+            Some(Challenge { nonce: "ab", salt: vec![1], iterations: 4096 })
+        );
         for message in ["r=b,s=AQ==,i=4096", "r=ab,s=AQ==,i=1", "r=ab,s=AQ==,i=2000000000", ""] {
             assert_eq!(parse_challenge(message, "a"), None, "{message}");
         }

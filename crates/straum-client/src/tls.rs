@@ -25,10 +25,19 @@ use super::error::ClientError;
 pub struct TlsSettings<'a> {
     /// The trusted certificates, or `None` for the system's.
     pub truststore: Option<&'a str>,
-    /// The client's certificate chain and its private key, which may be the same file.
-    pub identity: Option<(&'a str, &'a str)>,
+    /// The client's certificate, or `None` to present none.
+    pub identity: Option<IdentityFiles<'a>>,
     /// Whether a broker's certificate must name the host that the client connects to.
     pub verifies_hostname: bool,
+}
+
+/// The paths of a client's certificate and key, which may be the same file.
+#[derive(Clone, Copy, Debug)]
+pub struct IdentityFiles<'a> {
+    /// The certificate chain.
+    pub chain: &'a str,
+    /// The private key.
+    pub key: &'a str,
 }
 
 /// The reason why a client's TLS configuration cannot be loaded.
@@ -37,9 +46,14 @@ pub enum TlsSettingsError {
     /// The truststore or the certificate chain cannot be read.
     #[error(transparent)]
     Certificates(#[from] TruststoreError),
-    /// The private key at this path cannot be read.
-    #[error("cannot read {0}: {1}")]
-    UnreadableKey(String, io::Error),
+    /// The private key cannot be read.
+    #[error("cannot read {path}: {error}")]
+    UnreadableKey {
+        /// The path of the key.
+        path: String,
+        /// The cause.
+        error: io::Error,
+    },
     /// The file at this path has no usable private key.
     #[error("{0} contains no unencrypted PEM private key")]
     NoPrivateKey(String),
@@ -77,9 +91,11 @@ impl TlsClient {
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
         let config = match settings.identity {
-            Some((chain, path)) => {
+            Some(IdentityFiles { chain, key: path }) => {
                 let key = PrivateKeyDer::from_pem_file(path).map_err(|error| match error {
-                    pem::Error::Io(error) => TlsSettingsError::UnreadableKey(path.into(), error),
+                    pem::Error::Io(error) => {
+                        TlsSettingsError::UnreadableKey { path: path.into(), error }
+                    }
                     _ => TlsSettingsError::NoPrivateKey(path.into()),
                 })?;
                 builder.with_client_cert_resolver(identity(read_certificates(chain)?, key)?)

@@ -21,7 +21,13 @@ use uuid::Uuid;
 use super::cluster::{BrokerInfo, Cluster};
 use super::connection::Endpoint;
 use super::error::{ClientError, Result, Subject, check};
-use super::{Client, Results, TopicPartition, by_topic, topic_name, wire_string};
+use super::{Client, Results, TopicPartition, TopicRoutes, by_topic, topic_name, wire_string};
+
+/// The replication factor that asks for the broker's default (KIP-464).
+const DEFAULT_REPLICATION_FACTOR: i16 = -1;
+
+/// The number of partitions that asks for the broker's default (KIP-464).
+const DEFAULT_PARTITIONS: i32 = -1;
 
 /// A topic's metadata.
 #[derive(Clone, Debug)]
@@ -57,9 +63,12 @@ impl Topic {
             replicas: ids(&partition.replica_nodes),
             isr: ids(&partition.isr_nodes),
         });
-        let id = topic.topic_id;
-        let is_internal = topic.is_internal;
-        Ok(Self { name: name.to_owned(), id, is_internal, placements: placements.collect() })
+        Ok(Self {
+            name: name.to_owned(),
+            id: topic.topic_id,
+            is_internal: topic.is_internal,
+            placements: placements.collect(),
+        })
     }
 
     /// Returns the partitions, in order.
@@ -111,14 +120,26 @@ pub struct NewTopic {
     pub configs: Vec<(String, String)>,
 }
 
+/// A topic that has been created, with the broker's defaults filled in.
+#[derive(Clone, Copy, Debug)]
+pub struct CreatedTopic {
+    /// The number of partitions.
+    pub partitions: i32,
+    /// The number of replicas of each partition.
+    pub replication_factor: i16,
+}
+
+/// The content of a Metadata response.
+pub(super) struct Metadata {
+    pub(super) cluster: Cluster,
+    topics: Results<String, Topic>,
+}
+
 #[expect(clippy::missing_errors_doc, reason = "`Client` documents them")]
 impl Client {
     /// Fetches the metadata of the named topics or of all topics, and updates the cached routes. No
     /// topic is created.
-    pub(super) async fn metadata(
-        &self,
-        names: Option<&[String]>,
-    ) -> Result<(Cluster, Results<String, Topic>)> {
+    pub(super) async fn metadata(&self, names: Option<&[String]>) -> Result<Metadata> {
         let requested =
             |name: &String| MetadataRequestTopic::default().with_name(Some(topic_name(name)));
         let request = MetadataRequest::default()
@@ -146,15 +167,15 @@ impl Client {
                 state.brokers.iter().find(|broker| broker.id == placement.leader).cloned()
             };
             let leaders = topic.placements.iter().map(leader).collect();
-            state.topics.insert(topic.name.clone(), (topic.id, leaders));
+            state.topics.insert(topic.name.clone(), TopicRoutes { id: topic.id, leaders });
         }
         let id = response.cluster_id.unwrap_or_default().to_string();
-        Ok((Cluster { id, brokers }, topics))
+        Ok(Metadata { cluster: Cluster { id, brokers }, topics })
     }
 
     /// Returns the topics that the client may describe, sorted by name.
     pub async fn list_topics(&self) -> Result<Vec<Topic>> {
-        Ok(self.metadata(None).await?.1.into_values().flatten().collect())
+        Ok(self.metadata(None).await?.topics.into_values().flatten().collect())
     }
 
     /// Returns the metadata of the named topics.
@@ -164,7 +185,7 @@ impl Client {
         }
         let metadata = self.metadata(Some(names)).await;
         let result = |name: &String| {
-            let (_, topics) = metadata.as_ref().map_err(Clone::clone)?;
+            let topics = &metadata.as_ref().map_err(Clone::clone)?.topics;
             topics.get(name).cloned().unwrap_or_else(|| unknown_topic(name))
         };
         names.iter().map(|name| (name.clone(), result(name))).collect()
@@ -172,12 +193,12 @@ impl Client {
 
     /// Returns a topic's metadata.
     pub async fn describe_topic(&self, name: &str) -> Result<Topic> {
-        let mut topics = self.metadata(Some(&[name.to_owned()])).await?.1;
+        let mut topics = self.metadata(Some(&[name.to_owned()])).await?.topics;
         topics.remove(name).unwrap_or_else(|| unknown_topic(name))
     }
 
     /// Returns a topic's current metadata. Fails if it has been deleted, even if another topic now
-    /// has its name, because that one's offsets mean something else.
+    /// has its name, because the new topic's offsets mean something else.
     pub async fn refresh_topic(&self, topic: &Topic) -> Result<Topic> {
         let current = self.describe_topic(&topic.name).await?;
         topic.check_id(current.id).map(|()| current)
@@ -190,7 +211,7 @@ impl Client {
         partitions: &[TopicPartition],
     ) -> Results<TopicPartition, i64> {
         self.route(partitions.to_vec(), |leader, partitions| async move {
-            let topics = by_topic(partitions.iter().map(|it| (it, it.partition)));
+            let topics = by_topic(partitions.iter().map(|key| (key, key.partition)));
             let topics = topics.map(|(name, indexes)| {
                 DescribableLogDirTopic::default().with_topic(name).with_partitions(indexes)
             });
@@ -209,8 +230,8 @@ impl Client {
         .await
     }
 
-    /// Creates a topic, and returns its numbers of partitions and replicas.
-    pub async fn create_topic(&self, topic: &NewTopic) -> Result<(i32, i16)> {
+    /// Creates a topic.
+    pub async fn create_topic(&self, topic: &NewTopic) -> Result<CreatedTopic> {
         let configs = topic.configs.iter().map(|(name, value)| {
             CreatableTopicConfig::default()
                 .with_name(wire_string(name))
@@ -218,8 +239,8 @@ impl Client {
         });
         let creatable = CreatableTopic::default()
             .with_name(topic_name(&topic.name))
-            .with_num_partitions(topic.partitions.unwrap_or(-1))
-            .with_replication_factor(topic.replication_factor.unwrap_or(-1))
+            .with_num_partitions(topic.partitions.unwrap_or(DEFAULT_PARTITIONS))
+            .with_replication_factor(topic.replication_factor.unwrap_or(DEFAULT_REPLICATION_FACTOR))
             .with_configs(configs.collect());
         let request = CreateTopicsRequest::default()
             .with_topics(vec![creatable])
@@ -227,7 +248,10 @@ impl Client {
         let created = self.send_once(&request).await?.topics.pop().unwrap_or_default();
         check(created.error_code, created.error_message.as_ref(), || Subject::topic(&topic.name))?;
         self.wait_for_partitions(&topic.name, created.num_partitions).await;
-        Ok((created.num_partitions, created.replication_factor))
+        Ok(CreatedTopic {
+            partitions: created.num_partitions,
+            replication_factor: created.replication_factor,
+        })
     }
 
     /// Increases a topic's number of partitions to `count`.
@@ -247,11 +271,8 @@ impl Client {
     /// controller has responded, so the user's next command could miss them.
     async fn wait_for_partitions(&self, name: &str, count: i32) {
         let is_visible = || async {
-            let last = self
-                .describe_topic(name)
-                .await
-                .and_then(|it| it.select_partitions(Some(count - 1)));
-            match last {
+            let topic = self.describe_topic(name).await;
+            match topic.and_then(|topic| topic.select_partitions(Some(count - 1))) {
                 Err(error) if count > 0 && error.is_not_found() => {
                     Err(Subject::topic(name).error(ResponseError::LeaderNotAvailable))
                 }
@@ -282,9 +303,10 @@ impl Client {
         let partitions: Vec<TopicPartition> = before.keys().cloned().collect();
         self.route(partitions, |leader, partitions| async move {
             self.refresh_topic(topic).await?;
-            let entries = partitions.iter().map(|it| {
-                let entry = DeleteRecordsPartition::default().with_partition_index(it.partition);
-                (it, entry.with_offset(before[it]))
+            let entries = partitions.iter().map(|partition| {
+                let entry =
+                    DeleteRecordsPartition::default().with_partition_index(partition.partition);
+                (partition, entry.with_offset(before[partition]))
             });
             let topics = by_topic(entries).map(|(name, entries)| {
                 DeleteRecordsTopic::default().with_name(name).with_partitions(entries)

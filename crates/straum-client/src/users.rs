@@ -82,9 +82,10 @@ impl Client {
         Ok(())
     }
 
-    /// Deletes all credentials of a user. ACLs and quotas that name the user remain. Fails if the
-    /// user has got a new credential meanwhile: each is deleted by a request of its own. That goes
-    /// unnoticed if the users cannot be listed afterward.
+    /// Deletes all credentials of a user. ACLs and quotas that name the user remain.
+    ///
+    /// Each credential is deleted by a request of its own, so the user may get a new credential in
+    /// between. This call then fails, provided that it can still list the users to find out.
     pub async fn delete_user(&self, user: &User) -> Result<()> {
         for mechanism in &user.mechanisms {
             let deletion = ScramCredentialDeletion::default()

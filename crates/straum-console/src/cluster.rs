@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use straum_broker::api::cluster::delegation::{Report, ReportQuery};
 use straum_broker::metadata::acls::Resource;
 use straum_broker::net::listener::is_loopback;
-use straum_client::cluster::{BrokerInfo, OpenTransaction};
+use straum_client::cluster::{BrokerInfo, OpenTransactions};
 use straum_client::error::ClientError;
 use straum_engine::system;
 use straum_protocol::acl::Operation;
@@ -42,8 +42,9 @@ pub(super) async fn describe_cluster(caller: &Caller) -> Result {
         reports.iter().map(|(broker, report)| describe_broker(caller, broker, report.as_ref()));
     let brokers = join_all(brokers.collect::<Vec<_>>()).await;
     let mut unknowns = Unknowns::default();
-    let (transaction_count, transactions) = list_open_transactions(caller, &mut unknowns).await?;
-    let described = transactions.iter().map(|transaction| {
+
+    let transactions = list_open_transactions(caller, &mut unknowns).await?;
+    let described = transactions.oldest.iter().map(|transaction| {
         let mut described = json!(transaction);
         // JavaScript's numbers have only 53 bits.
         described["producer_id"] = transaction.producer_id.to_string().into();
@@ -54,7 +55,7 @@ pub(super) async fn describe_cluster(caller: &Caller) -> Result {
         "now_ms": system::now().time_ms,
         "brokers": brokers,
         "recent_broker_count": local.recent_broker_count(),
-        "transaction_count": transaction_count,
+        "transaction_count": transactions.count,
         "transactions": described.collect::<Vec<_>>(),
         "unknowns": unknowns,
     }))
@@ -82,22 +83,21 @@ async fn describe_broker(
     })
 }
 
-/// Returns the number of open transactions, and the oldest of them in order.
+/// Merges the open transactions of all brokers that respond.
 async fn list_open_transactions(
     caller: &Caller,
     unknowns: &mut Unknowns,
-) -> Result<(usize, Vec<OpenTransaction>)> {
+) -> Result<OpenTransactions> {
     let by_broker =
         caller.client.list_open_transactions(MAX_TRANSACTIONS, MAX_TRANSACTION_PARTITIONS).await?;
-    let mut total = 0;
-    let mut oldest = Vec::new();
-    for (count, open) in by_broker.into_values().filter_map(|open| unknowns.check(open)) {
-        total += count;
-        oldest.extend(open);
+    let mut all = OpenTransactions::default();
+    for open in by_broker.into_values().filter_map(|open| unknowns.check(open)) {
+        all.count += open.count;
+        all.oldest.extend(open.oldest);
     }
-    oldest.sort_by_key(|transaction| transaction.start_time_ms);
-    oldest.truncate(MAX_TRANSACTIONS);
-    Ok((total, oldest))
+    all.oldest.sort_by_key(|transaction| transaction.start_time_ms);
+    all.oldest.truncate(MAX_TRANSACTIONS);
+    Ok(all)
 }
 
 /// Describes each listener, including its advertised address and whether this host can reach it.

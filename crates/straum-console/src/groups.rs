@@ -11,7 +11,7 @@ use straum_broker::api::cluster::delegation::ReportQuery;
 use straum_broker::broker::activity::Stall;
 use straum_broker::metadata::acls::Resource;
 use straum_client::error::ClientError;
-use straum_client::groups::{Group, GroupPartition, Offsets};
+use straum_client::groups::{Group, GroupListing, GroupPartition, Offsets};
 use straum_client::offsets::{IsolationLevel, OffsetSpec};
 use straum_client::{Results, TopicPartition, require_all};
 use straum_protocol::acl::Operation;
@@ -277,7 +277,7 @@ async fn list_ids(
     name: &str,
     unknowns: &mut Unknowns,
 ) -> Result<(Vec<String>, bool)> {
-    let (listed, errors) = caller.client.list_groups().await?;
+    let GroupListing { groups: listed, errors } = caller.client.list_groups().await?;
     for error in &errors {
         unknowns.add(error);
     }
@@ -394,11 +394,10 @@ async fn current_offsets(caller: &Caller, id: &str) -> Result<Offsets> {
     if !committed.is_empty() {
         return Ok(committed);
     }
-    let partitions = match caller.client.describe_group_within(id, MAX_GROUP_BYTES).await {
-        Err(error) if error.is_not_found() => Vec::new(),
-        group => group?.partitions,
-    };
-    Ok(partitions.into_iter().filter_map(|it| Some((it.partition, it.committed_offset?))).collect())
+    match caller.client.describe_group_within(id, MAX_GROUP_BYTES).await {
+        Err(error) if error.is_not_found() => Ok(Offsets::new()),
+        group => Ok(group?.into_committed_offsets()),
+    }
 }
 
 /// Returns the current and the new offset of each partition, for the user to confirm.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use kafka_protocol::error::ResponseError;
 use serde_json::Value;
-use straum_client::consumer::{Fetched, Record};
+use straum_client::consumer::{Fetched, Record, UnreadableBatch};
 use straum_client::offsets::{IsolationLevel, OffsetSpec};
 use straum_client::{TopicPartition, require_all};
 use straum_decode::SchemaRegistry;
@@ -206,7 +206,7 @@ impl Scanner {
             Ok(next_offset) => result.next_offset = next_offset,
             // The next read starts at the batch that failed, with all of the decompression budget.
             Err(_) if result.next_offset > fetched.fetch_offset => {}
-            Err((offsets, error)) => {
+            Err(UnreadableBatch { offsets, error }) => {
                 result.next_offset = offsets.end;
                 result.problem = Some(error.to_string());
             }

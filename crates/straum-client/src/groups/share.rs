@@ -121,9 +121,9 @@ impl Client {
     /// Replaces start offsets of a share group, which forgets the partitions' in-flight records, and
     /// creates the group if necessary. Fails with `NON_EMPTY_GROUP` if it has members.
     pub async fn reset_start_offsets(&self, group: &str, offsets: &Offsets) -> Result<()> {
-        let entries = offsets.iter().map(|(it, offset)| {
+        let entries = offsets.iter().map(|(partition, offset)| {
             let entry = AlterShareGroupOffsetsRequestPartition::default();
-            (it, entry.with_partition_index(it.partition).with_start_offset(*offset))
+            (partition, entry.with_partition_index(partition.partition).with_start_offset(*offset))
         });
         let topics = by_topic(entries).map(|(name, entries)| {
             let topic = AlterShareGroupOffsetsRequestTopic::default();

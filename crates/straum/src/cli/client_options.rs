@@ -9,7 +9,7 @@ use straum_broker::metadata::security_protocol::{SecurityProtocol, UnknownSecuri
 use straum_client::network::NetworkConnector;
 use straum_client::properties::ClientProperties;
 use straum_client::sasl::{OAUTHBEARER, SaslCredentials};
-use straum_client::tls::{TlsClient, TlsSettings, TlsSettingsError};
+use straum_client::tls::{IdentityFiles, TlsClient, TlsSettings, TlsSettingsError};
 use straum_protocol::scram::ScramMechanism;
 use straum_protocol::secret::Secret;
 use zeroize::Zeroizing;
@@ -170,7 +170,8 @@ impl ClientOptions {
         let certificate = certificate.as_deref().or(properties.get("ssl.keystore.location"));
         let settings = TlsSettings {
             truststore: ca.as_deref().or(properties.get("ssl.truststore.location")),
-            identity: certificate.map(|chain| (chain, key.as_deref().unwrap_or(chain))),
+            identity: certificate
+                .map(|chain| IdentityFiles { chain, key: key.as_deref().unwrap_or(chain) }),
             verifies_hostname: !properties.is_empty("ssl.endpoint.identification.algorithm"),
         };
         Ok(Some(TlsClient::new(&settings)?))

@@ -7,7 +7,7 @@ use clap::ArgGroup;
 use serde_json::json;
 use straum_client::configs::{ConfigResource, ConfigSource};
 use straum_client::error::ClientError;
-use straum_client::groups::{Group, ListedGroup, Offsets};
+use straum_client::groups::{Group, GroupListing, ListedGroup, Offsets};
 use straum_client::offsets::OffsetSpec;
 use straum_client::{Client, TopicPartition, require_all};
 
@@ -152,7 +152,7 @@ fn total_lag(group: &Group) -> (Option<i64>, String) {
 }
 
 async fn list(client: &Client, output: &mut Output) -> Result {
-    let (listed, errors) = client.list_groups().await?;
+    let GroupListing { groups: listed, errors } = client.list_groups().await?;
     for error in errors {
         output.fail(AdminError::from(error).with_note("That broker's groups are missing"));
     }
@@ -292,8 +292,7 @@ impl ResetArgs {
                 if !self.dry_run {
                     require_empty(&group)?;
                 }
-                let entries = group.partitions.into_iter();
-                entries.filter_map(|it| Some((it.partition, it.committed_offset?))).collect()
+                group.into_committed_offsets()
             }
             // A group whose consumers never committed is forgotten when the last one leaves.
             Err(error) if error.is_not_found() && self.topic.is_some() => {

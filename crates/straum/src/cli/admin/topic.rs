@@ -5,7 +5,7 @@ use kafka_protocol::error::ResponseError;
 use serde_json::json;
 use straum_client::Client;
 use straum_client::configs::{ConfigResource, ConfigSource};
-use straum_client::topics::NewTopic;
+use straum_client::topics::{CreatedTopic, NewTopic};
 
 use super::consume::ConsumeArgs;
 use super::output::{
@@ -215,12 +215,16 @@ async fn create(
     for topic in topics {
         let name = &topic.name;
         match client.create_topic(&topic).await {
-            Ok((partitions, replicas)) => {
+            Ok(CreatedTopic { partitions, replication_factor }) => {
                 sentences.push(format!(
                     "Created topic {name:?} with {}.",
                     count(partitions, "partition")
                 ));
-                json.push(json!({ "topic": name, "partitions": partitions, "replication_factor": replicas }));
+                json.push(json!({
+                    "topic": name,
+                    "partitions": partitions,
+                    "replication_factor": replication_factor,
+                }));
             }
             Err(error) if may_exist && error.code() == Some(ResponseError::TopicAlreadyExists) => {
                 sentences.push(format!("Topic {name:?} already exists."));
