@@ -14,12 +14,20 @@ const TOKEN_PLACEHOLDER: &str = "{{token}}";
 /// The size at which an error message is cut off, in bytes. It may quote the request.
 const MAX_ERROR_BYTES: usize = 2 * 1024;
 
-/// Pairs each file name with the file's content.
-macro_rules! embed {
-    ($($name:literal),* $(,)?) => { [$(($name, include_str!(concat!("page/", $name)))),*] };
+/// A static file of the page.
+struct Asset {
+    name: &'static str,
+    text: &'static str,
 }
 
-const ASSETS: &[(&str, &str)] = &embed![
+/// Embeds the named files in the binary.
+macro_rules! embed {
+    ($($name:literal),* $(,)?) => {
+        [$(Asset { name: $name, text: include_str!(concat!("page/", $name)) }),*]
+    };
+}
+
+const ASSETS: &[Asset] = &embed![
     "acls.js",
     "api.js",
     "charts.js",
@@ -53,11 +61,12 @@ pub(super) fn index(csrf_token: &str) -> Response {
 }
 
 pub(super) async fn serve(Path(name): Path<String>) -> Response {
-    let Some((name, text)) = ASSETS.iter().find(|asset| asset.0 == name) else {
+    let Some(asset) = ASSETS.iter().find(|asset| asset.name == name) else {
         return StatusCode::NOT_FOUND.into_response();
     };
     let is_style = name.rsplit('.').next() == Some("css");
-    build_response(StatusCode::OK, if is_style { "text/css" } else { "text/javascript" }, *text)
+    let content_type = if is_style { "text/css" } else { "text/javascript" };
+    build_response(StatusCode::OK, content_type, asset.text)
 }
 
 pub(super) fn build_response(
@@ -78,7 +87,7 @@ pub(super) fn build_response(
 
 impl IntoResponse for ConsoleError {
     fn into_response(self) -> Response {
-        let Self(status, message) = self;
+        let Self { status, message } = self;
         let message = &message[..message.floor_char_boundary(MAX_ERROR_BYTES)];
         build_response(status, "application/json", json!({ "error": message }).to_string())
     }

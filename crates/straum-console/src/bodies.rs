@@ -24,6 +24,9 @@ const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
 /// The size up to which a body is always accepted, in bytes. The connection limit bounds their sum.
 const SMALL_BODY_BYTES: usize = 256 * 1024;
 
+/// The memory for all bodies that are not small, in bytes.
+const LARGE_BODIES_BYTES: usize = 2 * MAX_RESPONSE_BYTES;
+
 /// The maximum number of array elements and object members in a request. Each takes many times its
 /// size once it is parsed. A live tail of a topic with the most partitions sends 70,000.
 const MAX_ELEMENTS: usize = 100_000;
@@ -35,7 +38,7 @@ pub(super) const MAX_STRING_BYTES: usize = i16::MAX as usize;
 const TOO_LARGE_MESSAGE: &str = "This is too large for the console. Use the command line.";
 
 pub(super) fn too_large() -> ConsoleError {
-    ConsoleError(StatusCode::PAYLOAD_TOO_LARGE, TOO_LARGE_MESSAGE.into())
+    ConsoleError::new(StatusCode::PAYLOAD_TOO_LARGE, TOO_LARGE_MESSAGE)
 }
 
 /// Parses a request's body, unless it exceeds [`MAX_ELEMENTS`] or [`MAX_STRING_BYTES`].
@@ -77,7 +80,7 @@ fn skip_string(bytes: &mut slice::Iter<'_, u8>) -> usize {
     length
 }
 
-/// The memory for larger bodies.
+/// The memory for bodies that exceed [`SMALL_BODY_BYTES`], with one permit for each byte.
 #[derive(Debug)]
 pub(super) struct BodyMemory(Arc<Semaphore>);
 
@@ -109,7 +112,7 @@ impl Write for HeldBody {
 
 impl BodyMemory {
     pub(super) fn new() -> Self {
-        Self(Arc::new(Semaphore::new(2 * MAX_RESPONSE_BYTES)))
+        Self(Arc::new(Semaphore::new(LARGE_BODIES_BYTES)))
     }
 
     /// Reads a request's body, unless it exceeds `max_bytes` or its memory is taken.

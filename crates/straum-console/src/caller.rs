@@ -21,6 +21,12 @@ pub(super) struct Caller {
     pub(super) connector: UserConnector,
 }
 
+/// A live broker, and its report or the reason why there is none.
+pub(super) struct BrokerReport {
+    pub(super) broker: BrokerInfo,
+    pub(super) report: Result<Report>,
+}
+
 impl Caller {
     /// Creates a caller whose operations may each take up to `timeout`.
     pub(super) fn new(connector: UserConnector, timeout: Duration) -> Self {
@@ -51,14 +57,11 @@ impl Caller {
     }
 
     /// Returns each live broker with its report.
-    pub(super) async fn reports(
-        &self,
-        query: &ReportQuery,
-    ) -> Result<Vec<(BrokerInfo, Result<Report>)>> {
+    pub(super) async fn reports(&self, query: &ReportQuery) -> Result<Vec<BrokerReport>> {
         let brokers = self.client.describe_cluster().await?.brokers;
         let reports = brokers.into_iter().map(|broker| async move {
             let report = self.connector.report(&broker.endpoint(), query).await;
-            (broker, report)
+            BrokerReport { broker, report }
         });
         Ok(join_all(reports.collect::<Vec<_>>()).await)
     }

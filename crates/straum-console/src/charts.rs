@@ -11,41 +11,46 @@ use straum_broker::metrics::latency::Latencies;
 use straum_engine::system;
 use straum_protocol::acl::Operation;
 
-use crate::caller::Caller;
+use crate::caller::{BrokerReport, Caller};
 use crate::error::{ConsoleError, Result, Unknowns};
 
 /// The maximum length of a chart's subject, in bytes. Even if every byte is escaped, the query fits
 /// in the 32 KiB that a broker accepts before authentication.
 const MAX_NAME_BYTES: usize = 4 * 1024;
 
+/// The age up to which a sample may be missing because it is still being taken, in milliseconds.
+const SAMPLING_DELAY_MS: u64 = 2 * SAMPLE_INTERVAL_MS;
+
 /// Returns a chart's points, oldest first. Traffic is per sample interval, and latency in seconds.
 pub(super) async fn chart(caller: &Caller, subject: ChartSubject) -> Result {
     if !caller.may(Operation::Describe, subject.resource()) {
         return Err(ConsoleError::forbidden("These charts need the Describe permission."));
     }
-    let mut shares = Vec::new();
+    let mut samples = Vec::new();
     let mut unknowns = Unknowns::default();
     if let ChartSubject::Topic(name) | ChartSubject::Group(name) = &subject
         && name.len() > MAX_NAME_BYTES
     {
         unknowns.add("the name is too long");
     } else {
-        for (_, report) in caller.reports(&ReportQuery { chart: Some(subject) }).await? {
-            shares.extend(unknowns.check(report).into_iter().flat_map(|report| report.points));
+        for BrokerReport { report, .. } in
+            caller.reports(&ReportQuery { chart: Some(subject) }).await?
+        {
+            samples.extend(unknowns.check(report).into_iter().flat_map(|report| report.points));
         }
     }
+
     let now_ms = system::now().time_ms;
-    let (sums, partial) = sum_shares(shares);
-    // The newest samples may still be being taken.
-    if partial.iter().any(|sum| sum.time_ms + 2 * SAMPLE_INTERVAL_MS < now_ms) {
+    let Sums { complete, partial } = sum_samples(samples);
+    if partial.iter().any(|sum| sum.time_ms + SAMPLING_DELAY_MS < now_ms) {
         unknowns.add("the samples of a broker are missing, as happens when it stops or restarts");
     }
-    let points = sums.into_iter().map(|Point { time_ms, traffic, latencies, lag, .. }| {
+    let points = complete.into_iter().map(|Point { time_ms, traffic, latencies, lag, .. }| {
         json!({
             "time_ms": time_ms,
             "traffic": traffic,
-            "mean_latency": latencies.and_then(|it| it.mean_seconds()),
-            "p99_latency": latencies.and_then(|it| it.quantile_seconds(0.99)),
+            "mean_latency": latencies.and_then(|latencies| latencies.mean_seconds()),
+            "p99_latency": latencies.and_then(|latencies| latencies.quantile_seconds(0.99)),
             "lag": lag,
         })
     });
@@ -58,21 +63,27 @@ pub(super) async fn chart(caller: &Caller, subject: ChartSubject) -> Result {
     }))
 }
 
-/// Sums the brokers' shares by time. Returns the complete sums, and those that are too low because
-/// they lack the share of a broker that was live at their time.
-fn sum_shares(shares: Vec<Point>) -> (Vec<Point>, Vec<Point>) {
-    let mut sums = BTreeMap::<u64, (usize, Point)>::new();
-    for share in shares {
-        sums.entry(share.time_ms)
-            .and_modify(|(count, sum)| (*count, *sum) = (*count + 1, add(sum, &share)))
-            .or_insert((1, share));
+/// The sums of the brokers' samples, oldest first.
+#[derive(Default)]
+struct Sums {
+    complete: Vec<Point>,
+    /// The sums that are too low, because they lack the sample of a broker that was live then.
+    partial: Vec<Point>,
+}
+
+/// Sums the brokers' samples by time.
+fn sum_samples(samples: Vec<Point>) -> Sums {
+    let mut by_time = BTreeMap::<u64, Vec<Point>>::new();
+    for sample in samples {
+        by_time.entry(sample.time_ms).or_default().push(sample);
     }
-    let mut complete = Vec::new();
-    let mut partial = Vec::new();
-    for (count, sum) in sums.into_values() {
-        if count >= sum.broker_count { complete.push(sum) } else { partial.push(sum) }
+    let mut sums = Sums::default();
+    for samples in by_time.into_values() {
+        let count = samples.len();
+        let Some(sum) = samples.into_iter().reduce(|a, b| add(&a, &b)) else { continue };
+        if count >= sum.broker_count { sums.complete.push(sum) } else { sums.partial.push(sum) }
     }
-    (complete, partial)
+    sums
 }
 
 fn add(a: &Point, b: &Point) -> Point {
@@ -90,18 +101,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sum_is_unknown_unless_every_live_broker_knows_its_share() {
-        let share =
+    fn sum_is_unknown_unless_every_live_broker_knows_its_portion() {
+        let sample =
             |time_ms, broker_count, lag| Point { time_ms, broker_count, lag, ..Point::default() };
-        let shares = vec![
-            share(10, 1, Some(1)),
-            share(20, 2, Some(1)),
-            share(20, 2, Some(2)),
-            share(30, 2, Some(1)),
-            share(30, 2, None),
-            share(40, 2, Some(1)),
+        let samples = vec![
+            sample(10, 1, Some(1)),
+            sample(20, 2, Some(1)),
+            sample(20, 2, Some(2)),
+            sample(30, 2, Some(1)),
+            sample(30, 2, None),
+            sample(40, 2, Some(1)),
         ];
-        let (sums, partial) = sum_shares(shares);
+        let Sums { complete: sums, partial } = sum_samples(samples);
         assert_eq!(partial.len(), 1);
         let sums: Vec<_> = sums.iter().map(|sum| (sum.time_ms, sum.lag)).collect();
         assert_eq!(sums, [(10, Some(1)), (20, Some(3)), (30, None)]);

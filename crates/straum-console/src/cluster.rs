@@ -16,7 +16,7 @@ use straum_protocol::acl::Operation;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
-use crate::caller::Caller;
+use crate::caller::{BrokerReport, Caller};
 use crate::error::{Result, Unknowns};
 use crate::listeners::ListenerInfo;
 
@@ -34,12 +34,14 @@ pub(super) async fn describe_cluster(caller: &Caller) -> Result {
     let Some(image) = local.fresh_image() else {
         // A stale broker serves no requests, but its warnings may explain why.
         let mut warnings = local.report(caller.identity(), &query).warnings;
-        warnings.retain(|warning| !warning.is_audit_event()); // The user may have been deleted since.
+        // The user may have been deleted since the broker became stale.
+        warnings.retain(|warning| !warning.is_audit_event());
         return Ok(json!({ "is_stale": true, "warnings": warnings }));
     };
     let reports = caller.reports(&query).await?;
-    let brokers =
-        reports.iter().map(|(broker, report)| describe_broker(caller, broker, report.as_ref()));
+    let brokers = reports
+        .iter()
+        .map(|BrokerReport { broker, report }| describe_broker(caller, broker, report.as_ref()));
     let brokers = join_all(brokers.collect::<Vec<_>>()).await;
     let mut unknowns = Unknowns::default();
 
@@ -106,32 +108,38 @@ pub(super) async fn describe_listeners(listeners: &[ListenerInfo]) -> Value {
     for info in listeners {
         let addresses: Vec<_> = info.addresses.iter().map(ToString::to_string).collect();
         let advertised = info.listener.advertised.as_ref();
-        let (failure, is_local) = match advertised {
-            Some(advertised) => probe_address(advertised).await,
-            None => (None, false),
+        let probe = match advertised {
+            Some((host, port)) => probe_address(host, *port).await,
+            None => Probe::default(),
         };
         described.push(json!({
             "protocol": info.listener.protocol.name(),
             "addresses": addresses,
             "accepts_remote": info.accepts_remote_clients(),
             "advertised": advertised.map(|(host, port)| format!("{host}:{port}")),
-            "advertised_is_local": is_local,
-            "error": failure.map(|error| error.to_string()),
+            "advertised_is_local": probe.is_local,
+            "error": probe.failure.map(|error| error.to_string()),
         }));
     }
     described.into()
 }
 
-/// Connects to an advertised address. Returns the connection error, if any, and whether the address
-/// resolves only to loopback addresses.
-async fn probe_address((host, port): &(String, u16)) -> (Option<io::Error>, bool) {
+/// The result of connecting to an advertised address.
+#[derive(Default)]
+struct Probe {
+    failure: Option<io::Error>,
+    /// Whether the address is reachable, and resolves only to loopback addresses.
+    is_local: bool,
+}
+
+async fn probe_address(host: &str, port: u16) -> Probe {
     let connected = async {
-        let resolved: Vec<_> = lookup_host((&**host, *port)).await?.collect();
+        let resolved: Vec<_> = lookup_host((host, port)).await?.collect();
         let is_local = resolved.iter().all(|address| is_loopback(address.ip()));
         TcpStream::connect(&*resolved).await.map(|_| is_local)
     };
     match timeout(CONNECT_TIMEOUT, connected).await.map_err(io::Error::from).flatten() {
-        Ok(is_local) => (None, is_local),
-        Err(error) => (Some(error), false),
+        Ok(is_local) => Probe { failure: None, is_local },
+        Err(error) => Probe { failure: Some(error), is_local: false },
     }
 }

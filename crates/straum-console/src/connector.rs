@@ -24,20 +24,27 @@ const BUFFER_BYTES: usize = 64 * 1024;
 /// The time in which another broker must accept a delegation.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// For how long a broker that has not done so is taken to be down, without another attempt.
+/// For how long a broker is taken to be down after a timeout, without another attempt.
 const OUTAGE_DURATION: Duration = Duration::from_secs(3);
 
 /// The pause before another attempt, while two brokers disagree on a secret that has just changed.
 const SECRET_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The recent timeouts, and their times, by node id.
+/// A delegation that has timed out.
+#[derive(Debug)]
+struct Outage {
+    failed_at: Instant,
+    error: ClientError,
+}
+
+/// The recent outages, by node id.
 #[derive(Debug, Default)]
-pub(super) struct Outages(Mutex<HashMap<i32, (Instant, ClientError)>>);
+pub(super) struct Outages(Mutex<HashMap<i32, Outage>>);
 
 impl Outages {
-    fn current(&self) -> MutexGuard<'_, HashMap<i32, (Instant, ClientError)>> {
+    fn current(&self) -> MutexGuard<'_, HashMap<i32, Outage>> {
         let mut outages = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        outages.retain(|_, (failed_at, _)| failed_at.elapsed() < OUTAGE_DURATION);
+        outages.retain(|_, outage| outage.failed_at.elapsed() < OUTAGE_DURATION);
         outages
     }
 }
@@ -71,11 +78,13 @@ impl UserConnector {
 
     fn connect_in_process(&self) -> Box<dyn Stream> {
         let (requests, input) = duplex(BUFFER_BYTES);
-        let (responses, far) = duplex(BUFFER_BYTES);
+        let (responses, broker_end) = duplex(BUFFER_BYTES);
         let broker = self.broker.clone();
         let user = self.user.clone();
-        // No limit counts this connection, so it must end with its call, even if it is not reading.
-        let (mut closed, output) = split(far);
+        // No limit counts this connection, so it must end with its API call, even if the broker is
+        // not reading requests. The caller writes nothing to `responses`, so `closed` becomes
+        // readable only when the caller drops the stream.
+        let (mut closed, output) = split(broker_end);
         tokio::spawn(async move {
             tokio::select! {
                 () = broker.serve(user, input, output) => {}
@@ -92,8 +101,8 @@ impl UserConnector {
         broker: &Endpoint,
         report: Option<ReportQuery>,
     ) -> Result<Delegated> {
-        if let Some((_, error)) = self.outages.current().get(&id) {
-            return Err(error.clone());
+        if let Some(outage) = self.outages.current().get(&id) {
+            return Err(outage.error.clone());
         }
         let attempt = timeout(CONNECT_TIMEOUT, self.delegate_with_newest_secret(id, report)).await;
         let delegated = attempt.map_err(io::Error::from).flatten().map_err(|cause| {
@@ -103,7 +112,8 @@ impl UserConnector {
                 ClientError::Down(format!("broker {id} at {address} does not respond: {reason}"));
             // Other failures are quick to repeat, and may be particular to this user's request.
             if cause.kind() == io::ErrorKind::TimedOut {
-                self.outages.current().insert(id, (Instant::now(), error.clone()));
+                let outage = Outage { failed_at: Instant::now(), error: error.clone() };
+                self.outages.current().insert(id, outage);
             }
             error
         })?;

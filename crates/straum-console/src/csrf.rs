@@ -60,7 +60,7 @@ pub(super) fn check_origin_and_token(
     let sent_token = header_value(headers, TOKEN_HEADER).unwrap_or_default();
     if !bool::from(sent_token.as_bytes().ct_eq(token.as_bytes())) {
         let message = "The broker has restarted since this page was loaded. Reload the page.";
-        return Err(ConsoleError(StatusCode::PRECONDITION_FAILED, message.into()));
+        return Err(ConsoleError::new(StatusCode::PRECONDITION_FAILED, message));
     }
     Ok(())
 }

@@ -10,24 +10,31 @@ use straum_client::error::ClientError;
 /// The maximum number of reasons that a response gives for its unknown values.
 const MAX_UNKNOWNS: usize = 5;
 
-/// A failed API call: an HTTP status and a line to show to the user.
+/// A failed API call.
 #[derive(Debug)]
-pub(super) struct ConsoleError(pub(super) StatusCode, pub(super) String);
+pub(super) struct ConsoleError {
+    pub(super) status: StatusCode,
+    /// A line to show to the user.
+    pub(super) message: String,
+}
 
 /// The outcome of an API call, or of a step of one.
 pub(super) type Result<T = serde_json::Value> = std::result::Result<T, ConsoleError>;
 
 impl ConsoleError {
+    pub(super) fn new(status: StatusCode, message: impl Into<String>) -> Self {
+        Self { status, message: message.into() }
+    }
     pub(super) fn bad_request(message: impl Into<String>) -> Self {
-        Self(StatusCode::BAD_REQUEST, message.into())
+        Self::new(StatusCode::BAD_REQUEST, message)
     }
 
     pub(super) fn unavailable(message: impl Into<String>) -> Self {
-        Self(StatusCode::SERVICE_UNAVAILABLE, message.into())
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
     }
 
     pub(super) fn forbidden(message: impl Into<String>) -> Self {
-        Self(StatusCode::FORBIDDEN, message.into())
+        Self::new(StatusCode::FORBIDDEN, message)
     }
 }
 
@@ -39,13 +46,13 @@ impl From<ClientError> for ConsoleError {
             error if error.is_not_found() => StatusCode::NOT_FOUND,
             _ => StatusCode::BAD_REQUEST,
         };
-        Self(status, error.to_string())
+        Self::new(status, error.to_string())
     }
 }
 
 impl From<CloseConnection> for ConsoleError {
     fn from(closed: CloseConnection) -> Self {
-        Self(StatusCode::SERVICE_UNAVAILABLE, format!("The broker did not respond: {}", closed.0))
+        Self::unavailable(format!("The broker did not respond: {}", closed.0))
     }
 }
 

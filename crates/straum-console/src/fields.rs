@@ -51,9 +51,9 @@ impl RecordFilter {
         let has_key = |key: &[u8]| {
             // Avro decodes a string key to a JSON string.
             let is_key = |json: String| json.trim_matches('"').as_bytes() == key;
-            content
-                .key
-                .is_some_and(|it| it == key || decoder.decode_quietly(it).is_some_and(is_key))
+            content.key.is_some_and(|bytes| {
+                bytes == key || decoder.decode_quietly(bytes).is_some_and(is_key)
+            })
         };
         if !self.key.as_deref().is_none_or(has_key) {
             return false;
@@ -90,7 +90,7 @@ impl Decoder {
         self.decode(bytes)?.ok()
     }
 
-    /// Renders a record. All headers together share the size limit of one value.
+    /// Renders a record. The size limit of one value applies to all headers together.
     pub(super) fn render(&mut self, partition: i32, record: Record<'_>, max_bytes: usize) -> Value {
         let RecordContent { key, value, mut headers } = record.content;
         let mut budget = max_bytes;
@@ -115,14 +115,15 @@ impl Decoder {
         })
     }
 
-    /// Renders a key or value. One that has a schema id is decoded, or else shown as hex along with
+    /// Renders a key or value. Data with a schema id is decoded, or else shown as hex along with
     /// its readable text.
     fn render_payload(&mut self, bytes: &[u8], max_bytes: usize) -> Value {
         let Some(id) = schema_id(bytes) else { return render_bytes(bytes, max_bytes) };
         let mut rendered = match self.decode(bytes).transpose() {
             Ok(Some(json)) => {
                 let text = &json[..json.floor_char_boundary(max_bytes)];
-                json!({ "size": bytes.len(), "text": text, "is_truncated": text.len() < json.len() })
+                let is_truncated = text.len() < json.len();
+                json!({ "size": bytes.len(), "text": text, "is_truncated": is_truncated })
             }
             undecoded => {
                 let mut rendered = render_bytes(bytes, max_bytes);

@@ -17,7 +17,7 @@ use straum_client::{Results, TopicPartition, require_all};
 use straum_protocol::acl::Operation;
 use tokio::time::{Instant, timeout_at};
 
-use crate::caller::Caller;
+use crate::caller::{BrokerReport, Caller};
 use crate::error::{Result, Unknowns};
 use crate::records::{RecordReaders, TopicReader};
 use crate::share_groups::ShareStatus;
@@ -31,8 +31,12 @@ const MAX_GROUP_BYTES: usize = 30 * 1024 * 1024;
 /// The time after which a listing describes no further groups.
 const TIME_BUDGET: Duration = Duration::from_secs(1);
 
-/// A consumer is stuck if it has lag and commits nothing for this long. Kafka Streams commits every
-/// 30 seconds. Durations are about multiples of the sample interval, so this is between two.
+/// The time after which a call reads no further records of stalled partitions.
+const READ_TIME_BUDGET: Duration = Duration::from_secs(3);
+
+/// A consumer is stuck if it has lag and commits nothing for this long, in milliseconds. Kafka
+/// Streams commits every 30 seconds. A stall's duration is about a multiple of the sample interval,
+/// so this limit lies between two multiples.
 const STUCK_MS: u64 = 35_000;
 
 /// The same for a partition that has no committed offset at all.
@@ -41,7 +45,7 @@ const STUCK_WITHOUT_COMMIT_MS: u64 = 5_000;
 /// A lag up to this may be nothing but transaction markers, past which some consumers never commit.
 const MAX_MARKER_LAG: i64 = 2;
 
-/// The size up to which a batch is decompressed to tell, in bytes.
+/// The size up to which a batch is decompressed to tell records from markers, in bytes.
 const MAX_MARKER_BATCH_BYTES: usize = 64 * 1024;
 
 const UNCHECKED_REASON: &str =
@@ -101,9 +105,9 @@ struct Stalls {
 }
 
 async fn read_stalls(caller: &Caller, unknowns: &mut Unknowns) -> Result<Stalls> {
-    let read_deadline = Instant::now() + 3 * TIME_BUDGET;
+    let read_deadline = Instant::now() + READ_TIME_BUDGET;
     let mut stalls = Stalls { by_group: HashMap::new(), watchers: HashSet::new(), read_deadline };
-    for (broker, report) in caller.reports(&ReportQuery::default()).await? {
+    for BrokerReport { broker, report } in caller.reports(&ReportQuery::default()).await? {
         let Some(report) = unknowns.check(report) else { continue };
         if !report.has_all_stalls {
             let id = broker.id;
@@ -131,7 +135,7 @@ async fn add_abandoned_partitions(caller: &Caller, group: &mut Group, stalls: &S
     let uncommitted = stalls.iter().filter(|stall| stall.committed_offset.is_none());
     let mut partitions: Vec<_> =
         uncommitted.map(|stall| TopicPartition::new(&stall.topic, stall.partition)).collect();
-    partitions.retain(|key| group.partitions.binary_search_by(|it| it.partition.cmp(key)).is_err());
+    partitions.retain(|partition| find_partition(group, partition).is_none());
     for (partition, log) in caller.client.log_ranges(&partitions).await {
         let log = log.ok();
         group.partitions.push(GroupPartition {
@@ -146,11 +150,24 @@ async fn add_abandoned_partitions(caller: &Caller, group: &mut Group, stalls: &S
     group.partitions.sort_by(|a, b| a.partition.cmp(&b.partition));
 }
 
+/// Returns a group's progress in a partition. This relies on the order of [`Group::partitions`].
+fn find_partition<'a>(group: &'a Group, partition: &TopicPartition) -> Option<&'a GroupPartition> {
+    let index = group.partitions.binary_search_by(|entry| entry.partition.cmp(partition));
+    group.partitions.get(index.ok()?)
+}
+
 /// Returns the offset from which a group would read a partition.
 fn position(entry: &GroupPartition) -> i64 {
     entry.committed_offset.max(entry.log_start_offset).unwrap_or_default()
 }
 
+/// A partition with lag whose committed offset has not moved.
+struct StalledPartition<'a> {
+    entry: &'a GroupPartition,
+    duration_ms: u64,
+}
+
+/// Returns why a group that has members makes no progress, or `None` if it is not stalled.
 async fn find_blockage(
     caller: &Caller,
     group: &Group,
@@ -159,37 +176,46 @@ async fn find_blockage(
 ) -> Option<Blockage> {
     let read_deadline = stalls.read_deadline;
     let stalls = stalls.by_group.get(&group.id).filter(|_| !group.members.is_empty())?;
+    debug_assert!(group.partitions.is_sorted_by_key(|entry| &entry.partition));
+
     // A stall is up to one sample old, so check that it still applies.
     let mut stalled: Vec<_> = stalls
         .iter()
         .filter_map(|stall| {
             let partition = TopicPartition::new(&stall.topic, stall.partition);
-            let index = group.partitions.binary_search_by(|it| it.partition.cmp(&partition));
-            let entry = group.partitions.get(index.ok()?)?;
+            let entry = find_partition(group, &partition)?;
             let applies = entry.lag > Some(0) && entry.committed_offset == stall.committed_offset;
-            applies.then_some((entry, stall.duration_ms))
+            applies.then_some(StalledPartition { entry, duration_ms: stall.duration_ms })
         })
         .collect();
-    stalled.first()?;
-    stalled.sort_by_key(|(entry, _)| &entry.partition);
+    if stalled.is_empty() {
+        return None;
+    }
+    stalled.sort_by_key(|stall| &stall.entry.partition);
 
-    let partitions: Vec<_> = stalled.iter().map(|(entry, _)| entry.partition.clone()).collect();
+    // A consumer at the last stable offset is not stuck: it waits for an open transaction.
+    let partitions: Vec<_> = stalled.iter().map(|stall| stall.entry.partition.clone()).collect();
     let stable = caller.client.resolve_offsets(&partitions, OffsetSpec::Stable).await;
-    stalled.retain(|(entry, _)| {
-        !matches!(stable.get(&entry.partition), Some(Ok(stable)) if position(entry) >= *stable)
+    stalled.retain(|stall| {
+        let stable = stable.get(&stall.entry.partition);
+        !matches!(stable, Some(Ok(stable)) if position(stall.entry) >= *stable)
     });
     let has_open_transaction = stalled.len() < partitions.len();
 
-    let drained = find_drained(caller, stalled.iter().map(|(entry, _)| *entry).collect());
+    // Nor is a consumer whose lag is only transaction markers.
+    let drained = find_drained(caller, stalled.iter().map(|stall| stall.entry).collect());
     if let Ok(drained) = timeout_at(read_deadline, drained).await {
-        stalled.retain(|(entry, _)| !drained.contains(&entry.partition));
+        stalled.retain(|stall| !drained.contains(&stall.entry.partition));
     } else {
         unknowns.add("there was no time to check whether groups with a small lag are stuck");
-        stalled.retain(|(entry, _)| entry.lag > Some(MAX_MARKER_LAG));
-        stalled.first()?;
+        stalled.retain(|stall| stall.entry.lag > Some(MAX_MARKER_LAG));
+        if stalled.is_empty() {
+            return None;
+        }
     }
-    let partitions = stalled.iter().map(|(entry, _)| entry.partition.clone()).collect();
-    Some(match stalled.iter().map(|(_, duration_ms)| *duration_ms).max() {
+
+    let partitions = stalled.iter().map(|stall| stall.entry.partition.clone()).collect();
+    Some(match stalled.iter().map(|stall| stall.duration_ms).max() {
         Some(duration_ms) => Blockage::Stuck { partitions, duration_ms },
         None if has_open_transaction => Blockage::OpenTransaction,
         None => Blockage::Markers,
@@ -202,7 +228,8 @@ async fn find_drained(caller: &Caller, mut entries: Vec<&GroupPartition>) -> Vec
         entry.lag <= Some(MAX_MARKER_LAG)
             && caller.may(Operation::Read, Resource::Topic(&entry.partition.topic))
     });
-    let offsets: Offsets = entries.iter().map(|it| (it.partition.clone(), position(it))).collect();
+    let offsets: Offsets =
+        entries.iter().map(|entry| (entry.partition.clone(), position(entry))).collect();
     let fetched = caller.client.fetch(&offsets, IsolationLevel::ReadCommitted).await;
     let is_drained = |entry: &&GroupPartition| {
         let Some(Ok(fetched)) = fetched.get(&entry.partition) else { return false };
@@ -220,8 +247,9 @@ struct Summary {
     state: String,
     member_count: usize,
     partition_count: usize,
-    /// The number of lagging partitions that have no committed offset, and that have no member.
+    /// The number of lagging partitions that have no committed offset.
     uncommitted_count: usize,
+    /// The number of lagging partitions that have no member.
     unassigned_count: usize,
     /// The number of partitions whose committed offset is past the end.
     ahead_count: usize,
@@ -236,8 +264,8 @@ struct Summary {
 impl Summary {
     async fn new(caller: &Caller, group: &Group, stalls: &Stalls, unknowns: &mut Unknowns) -> Self {
         let lagging = || group.partitions.iter().filter(|entry| entry.lag > Some(0));
-        let uncommitted_count = lagging().filter(|it| it.committed_offset.is_none()).count();
-        let unassigned_count = lagging().filter(|it| it.member_id.is_none()).count();
+        let uncommitted_count = lagging().filter(|entry| entry.committed_offset.is_none()).count();
+        let unassigned_count = lagging().filter(|entry| entry.member_id.is_none()).count();
         let is_ahead = |entry: &&GroupPartition| {
             entry.log_end_offset.is_some_and(|end| entry.committed_offset > Some(end))
         };
@@ -271,12 +299,15 @@ impl Summary {
     }
 }
 
-/// Returns the matching groups that the user may describe, and whether those are all that match.
-async fn list_ids(
-    caller: &Caller,
-    name: &str,
-    unknowns: &mut Unknowns,
-) -> Result<(Vec<String>, bool)> {
+/// The groups that match a search, and that the user may describe.
+struct MatchingGroups {
+    ids: Vec<String>,
+    /// Whether no matching group is missing because of an outage or an ACL.
+    is_complete: bool,
+}
+
+/// Returns the groups whose id contains `name`, ignoring case.
+async fn list_ids(caller: &Caller, name: &str, unknowns: &mut Unknowns) -> Result<MatchingGroups> {
     let GroupListing { groups: listed, errors } = caller.client.list_groups().await?;
     for error in &errors {
         unknowns.add(error);
@@ -292,21 +323,22 @@ async fn list_ids(
         let total = denied.len() + ids.len();
         unknowns.add(&format!("you lack the Describe permission on {count} of {total} groups"));
     }
-    Ok((ids, errors.is_empty() && denied.is_empty()))
+    Ok(MatchingGroups { ids, is_complete: errors.is_empty() && denied.is_empty() })
 }
 
-/// Describes the next groups in a queue. Those that do not fit in memory together go back into it,
-/// in two halves.
+/// Describes the next groups in a queue. The groups that do not fit in memory together go back into
+/// the queue, in two halves.
 async fn describe_next(
     caller: &Caller,
     queue: &mut VecDeque<Vec<String>>,
 ) -> Results<String, Group> {
     let ids = queue.pop_front().unwrap_or_default();
     let mut groups = caller.client.describe_groups_within(&ids, MAX_GROUP_BYTES).await;
-    let too_large =
-        groups.extract_if(.., |_, it| ids.len() > 1 && matches!(it, Err(ClientError::TooLarge(_))));
+    let too_large = groups
+        .extract_if(.., |_, group| ids.len() > 1 && matches!(group, Err(ClientError::TooLarge(_))));
     let too_large: Vec<_> = too_large.map(|(id, _)| id).collect();
-    queue.extend(too_large.chunks(too_large.len().div_ceil(2).max(1)).map(<[_]>::to_vec));
+    let half = too_large.len().div_ceil(2).max(1);
+    queue.extend(too_large.chunks(half).map(<[_]>::to_vec));
     groups
 }
 
@@ -314,7 +346,9 @@ async fn describe_next(
 pub(super) async fn list_groups(caller: &Caller, query: GroupListQuery) -> Result {
     let mut unknowns = Unknowns::default();
     let stalls = read_stalls(caller, &mut unknowns).await?;
-    let (mut ids, mut is_complete) = list_ids(caller, &query.name, &mut unknowns).await?;
+    let MatchingGroups { mut ids, mut is_complete } =
+        list_ids(caller, &query.name, &mut unknowns).await?;
+    // Stalled groups are described first, in case the time runs out.
     ids.sort_by_key(|id| !stalls.by_group.contains_key(id));
     let mut queue: VecDeque<_> = ids.chunks(MAX_GROUPS).map(<[_]>::to_vec).collect();
 
@@ -375,6 +409,7 @@ pub(super) async fn describe_group(caller: &Caller, query: GroupQuery) -> Result
     let stalls = read_stalls(caller, &mut unknowns).await?;
     add_abandoned_partitions(caller, &mut group, &stalls).await;
     let summary = Summary::new(caller, &group, &stalls, &mut unknowns).await;
+
     let mut description = json!(summary);
     description["in_flight_ranges"] = json!(summary.share.map(|share| share.ranges));
     let allowed = [Operation::Read, Operation::Delete].into_iter();
@@ -411,6 +446,7 @@ pub(super) async fn plan_reset(
     let partitions = described.select_partitions(partition)?;
     let committed = current_offsets(caller, &group).await?;
     let logs = require_all(caller.client.log_ranges(&partitions).await)?;
+
     let mut targets = Offsets::new();
     if let Some(to) = to {
         targets = require_all(caller.client.resolve_offsets(&partitions, to).await)?;
@@ -419,11 +455,13 @@ pub(super) async fn plan_reset(
         let mut reader = TopicReader::new(caller, readers, topic);
         reader.isolation = IsolationLevel::ReadUncommitted;
         for (partition, log) in &logs {
-            let current = committed.get(partition).map_or(log.start, |it| log.start.max(*it));
+            let current =
+                committed.get(partition).map_or(log.start, |offset| log.start.max(*offset));
             let next = reader.find_first(partition.partition, current..log.end).await?;
             targets.insert(partition.clone(), next.map_or(current, |record| record.offset + 1));
         }
     }
+
     let changes = targets.iter().map(|(partition, target)| {
         json!({
             "topic_id": described.id,
@@ -438,7 +476,8 @@ pub(super) async fn plan_reset(
 
 /// Commits offsets for a group that has no members.
 pub(super) async fn reset_offsets(caller: &Caller, reset: ResetOffsets) -> Result {
-    // Each offset copies the topic's name, so both must be valid.
+    // Each offset holds a copy of the topic's name. Checking the name and the partitions first
+    // bounds the memory of those copies.
     let topic = caller.client.describe_topic(&reset.topic).await?;
     let mut offsets = Offsets::new();
     for (index, offset) in reset.offsets {

@@ -70,6 +70,12 @@ impl IsActing {
     }
 }
 
+/// A connection that is being served.
+struct OpenConnection {
+    task: AbortHandle,
+    is_acting: IsActing,
+}
+
 /// Serves HTTP until the process exits. Call this only after recovery has finished.
 ///
 /// At the connection limit, a new connection closes the oldest one, preferably one that runs no
@@ -78,12 +84,10 @@ pub async fn serve(mut listener: TcpListener, broker: LocalBroker, options: Cons
     let ConsoleOptions { listeners, tls, schema_registry } = options;
     let is_loopback = listener.local_addr().is_ok_and(|address| is_loopback(address.ip()));
     let host_check_listeners = (is_loopback && tls.is_none()).then(|| listeners.clone());
-    let router = super::monitoring::routes(&broker, host_check_listeners).merge(super::routes(
-        broker,
-        listeners,
-        schema_registry,
-    ));
-    let mut connections = VecDeque::<(AbortHandle, IsActing)>::new();
+    let monitoring = super::monitoring::routes(&broker, host_check_listeners);
+    let router = monitoring.merge(super::routes(broker, listeners, schema_registry));
+
+    let mut connections = VecDeque::<OpenConnection>::new();
     loop {
         let (stream, remote) = Listener::accept(&mut listener).await;
         stream.set_nodelay(true).ok();
@@ -92,22 +96,27 @@ pub async fn serve(mut listener: TcpListener, broker: LocalBroker, options: Cons
         let is_acting = IsActing::default();
         let router =
             router.clone().layer((Extension(ConnectInfo(info)), Extension(is_acting.clone())));
-        connections.retain(|(task, _)| !task.is_finished());
+
+        connections.retain(|connection| !connection.task.is_finished());
         if connections.len() >= MAX_CONNECTIONS {
-            let oldest = connections.iter().position(|(_, is_acting)| !is_acting.get());
-            connections.remove(oldest.unwrap_or(0)).inspect(|(task, _)| task.abort());
+            let oldest = connections.iter().position(|connection| !connection.is_acting.get());
+            if let Some(evicted) = connections.remove(oldest.unwrap_or(0)) {
+                evicted.task.abort();
+            }
         }
         let task = match tls.clone() {
             Some(tls) => tokio::spawn(serve_https(stream, tls, router)),
             None => tokio::spawn(serve_http(stream, router)),
         };
-        connections.push_back((task.abort_handle(), is_acting));
+        connections.push_back(OpenConnection { task: task.abort_handle(), is_acting });
     }
 }
 
 async fn serve_https(stream: TcpStream, tls: Arc<TlsAcceptor>, router: Router) -> io::Result<()> {
     let mut first = [0];
     timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first)).await??;
+    // A plain HTTP request starts with its method, such as `GET`. A TLS record never has a letter
+    // as its first byte.
     if first[0].is_ascii_uppercase() {
         let hint = async || (StatusCode::BAD_REQUEST, "This port uses TLS. Use an https:// URL.\n");
         return serve_http(stream, Router::new().fallback(hint)).await;

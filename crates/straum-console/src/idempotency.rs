@@ -29,7 +29,7 @@ impl IdempotencyKeys {
         let hash = self.hasher.hash_one(key);
         let mut hashes = self.hashes.lock().unwrap_or_else(PoisonError::into_inner);
         if hashes.contains(&hash) {
-            return Err(ConsoleError(StatusCode::CONFLICT, REPEATED_MESSAGE.into()));
+            return Err(ConsoleError::new(StatusCode::CONFLICT, REPEATED_MESSAGE));
         }
         hashes.truncate(MAX_KEYS - 1);
         hashes.push_front(hash);

@@ -91,13 +91,21 @@ const QUERIES: [&str; 12] = [
 /// The API calls that read records, which may have to come from object storage.
 const RECORD_READS: [&str; 2] = ["search", "message"];
 
-/// The size of the largest request body, and of the largest before signing in, in bytes.
+/// The size of the largest request body, in bytes.
 const MAX_REQUEST_BYTES: usize = 2 * 1024 * 1024;
+
+/// The size of the largest request body before signing in, in bytes.
 const MAX_SIGN_IN_BYTES: usize = 32 * 1024;
 
-/// The time that each operation of a query may take, and that of any other call.
+/// The time that each operation of a query may take.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The time that each operation of any other call may take.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The time after which a whole action is canceled. A quota could otherwise make a retry hold the
+/// user's turn for minutes.
+const MAX_ACTION_TIME: Duration = ACTION_TIMEOUT.saturating_mul(2);
 
 /// The time that a whole call may take, including the wait for its turn. The page waits longer.
 const CALL_TIMEOUT: Duration = Duration::from_secs(25);
@@ -152,7 +160,7 @@ async fn serve_index(
 ) -> Response {
     match console.admit(connection, &headers) {
         Ok(_) => assets::index(&console.csrf_token),
-        Err(ConsoleError(status, message)) => build_response(status, "text/plain", message),
+        Err(ConsoleError { status, message }) => build_response(status, "text/plain", message),
     }
 }
 
@@ -167,6 +175,7 @@ async fn handle_api_call(
 ) -> Result<Response> {
     let admitted = console.admit(connection, &headers)?;
     csrf::check_origin_and_token(&headers, connection, &console.csrf_token)?;
+
     let cookie_name = cookie_name(&headers);
     let cookie = csrf::cookie_value(&headers, &cookie_name).filter(|_| admitted.may_sign_in);
     let cookie = cookie.unwrap_or_default();
@@ -175,6 +184,7 @@ async fn handle_api_call(
     let max_bytes =
         if is_known && endpoint != "login" { MAX_REQUEST_BYTES } else { MAX_SIGN_IN_BYTES };
     let body = console.bodies.read(body, max_bytes).await?;
+
     let set_cookie = |value: &str| {
         let secure = if connection.has_tls { "; Secure" } else { "" };
         let cookie = format!("{cookie_name}={value}; HttpOnly; SameSite=Strict{secure}");
@@ -207,11 +217,12 @@ async fn handle_api_call(
     })
 }
 
-/// Browsers share cookies across all ports of a host, so the name includes the port in the URL,
-/// which is not the broker's if it is forwarded.
+/// Returns the name of the session cookie. Browsers send a cookie to all ports of its host, so the
+/// name includes a port. It is the port in the URL, which may be forwarded to the broker's port.
 fn cookie_name(headers: &HeaderMap) -> String {
     let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
-    let port = host.and_then(|host| host.rsplit_once(':')?.1.parse::<u16>().ok());
+    let port =
+        host.and_then(|host| host.rsplit_once(':')).and_then(|(_, port)| port.parse::<u16>().ok());
     format!("straum-{}", port.unwrap_or_default())
 }
 
@@ -246,11 +257,13 @@ impl ConsoleState {
         let turns = if is_query { &self.query_turns } else { &self.other_turns };
         let user = self.sessions.find(&cookie, &self.broker.image());
         let turn = turns.take(user.as_deref().unwrap_or(&admitted.client.host)).await;
-        // Only now, so that few connections are protected, and none of a client that must sign in.
+        // A connection that is acting is the last to be evicted. It is marked only once it has its
+        // turn, so that few connections are protected, and never for a client that has yet to sign in.
         if is_action && (user.is_some() || !admitted.must_sign_in) {
             self.idempotency_keys.claim(headers)?;
             is_acting.set(true);
         }
+
         let call = async move {
             let _turn = turn;
             self.call_as_user(admitted, &cookie, &endpoint, &body).await
@@ -258,8 +271,7 @@ impl ConsoleState {
         if !is_action {
             return call.await;
         }
-        // A quota could otherwise make a retry hold the turn for minutes.
-        let joined = tokio::spawn(timeout(2 * ACTION_TIMEOUT, call)).await;
+        let joined = tokio::spawn(timeout(MAX_ACTION_TIME, call)).await;
         joined
             .map_err(|error| ConsoleError::unavailable(error.to_string()))?
             .map_err(|_| ConsoleError::unavailable(TIMEOUT_MESSAGE))?
@@ -281,15 +293,16 @@ impl ConsoleState {
         } else {
             broker.read_barrier().await? // Another broker may have just deleted the user.
         };
+
         let user = self.sessions.find(cookie, &image);
         let mut identity = admitted.client;
         match &user {
             Some(user) => identity.principal = StrBytes::from_string(format!("User:{user}")),
             // A tab whose session has ended must not go on to act anonymously.
             None if admitted.must_sign_in || !cookie.is_empty() && endpoint != "about" => {
-                return Err(ConsoleError(
+                return Err(ConsoleError::new(
                     StatusCode::UNAUTHORIZED,
-                    "Authentication required.".into(),
+                    "Authentication required.",
                 ));
             }
             None => {}
@@ -297,6 +310,7 @@ impl ConsoleState {
         if is_stale && !["about", "listeners", "cluster"].contains(&endpoint) {
             return Err(ConsoleError::unavailable(STALE_MESSAGE));
         }
+
         let user_id = user.as_ref().and_then(|user| image.users().user_id(user));
         let connector = UserConnector {
             broker: broker.clone(),
@@ -340,7 +354,7 @@ impl ConsoleState {
             "delete-acls" => security::delete_acls(caller, parse(body)?).await,
             "quotas" => security::list_quotas(caller).await,
             "alter-quota" => security::alter_quota(caller, parse(body)?).await,
-            _ => Err(ConsoleError(StatusCode::NOT_FOUND, "Unknown API endpoint.".into())),
+            _ => Err(ConsoleError::new(StatusCode::NOT_FOUND, "Unknown API endpoint.")),
         }
     }
 }

@@ -28,7 +28,7 @@ pub struct ListenerInfo {
 pub(super) struct AdmittedClient {
     pub(super) client: Client,
     pub(super) must_sign_in: bool,
-    /// Whether it is local, or a listener would accept a password from it.
+    /// Whether the client is local, or a listener would accept a password from it.
     pub(super) may_sign_in: bool,
 }
 
@@ -39,7 +39,7 @@ impl ListenerInfo {
     }
 
     /// Returns whether the listener would accept a remote client at this IP address, with or without
-    /// TLS. The console asks for no certificate, and a password must not replace one.
+    /// TLS. The console asks for no certificate, and a password must not replace a certificate.
     fn admits_remote_client(&self, local_ip: IpAddr, has_tls: bool) -> bool {
         let local_ip = local_ip.to_canonical();
         let covers = |ip: IpAddr| {
@@ -82,6 +82,7 @@ pub(super) fn admit_client(
     let usable = |info: &&ListenerInfo| is_local || info.admits_remote_client(local.ip(), has_tls);
     let anonymous = listeners.iter().filter(usable).find(|info| info.allows_anonymous());
     let info = anonymous.or_else(|| listeners.iter().find(usable))?;
+
     let advertised = Some(info.advertised_address(local.ip()));
     let client = listener::anonymous_client(
         &ListenerConfig { advertised, ..info.listener.clone() },

@@ -31,6 +31,9 @@ const TARGET_READ_BYTES: usize = 1024 * 1024;
 /// The initial step of a backward scan, in offsets.
 const INITIAL_STEP: i64 = 50;
 
+/// The factor by which a backward scan increases its step after a small read.
+const STEP_GROWTH: i64 = 4;
+
 /// The time after which a call starts no further reads.
 const TIME_BUDGET: Duration = Duration::from_millis(400);
 
@@ -73,15 +76,24 @@ struct ScanRange {
     is_visited: bool,
 }
 
+/// The priority of a range's next read: a first read, and then the larger fraction left.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Urgency {
+    is_first_read: bool,
+    remaining_per_mille: i64,
+}
+
 impl ScanRange {
     /// Returns the number of offsets not scanned yet.
     fn remaining(&self) -> i64 {
         self.end.saturating_sub(self.start).max(0)
     }
 
-    /// Returns the priority of the next read: a first read, and then the larger fraction left.
-    fn urgency(&self) -> (bool, i64) {
-        (!self.is_visited, self.remaining().saturating_mul(1_000) / self.total.max(1))
+    fn urgency(&self) -> Urgency {
+        Urgency {
+            is_first_read: !self.is_visited,
+            remaining_per_mille: self.remaining().saturating_mul(1_000) / self.total.max(1),
+        }
     }
 }
 
@@ -110,6 +122,7 @@ pub(super) async fn search(
     for range in &ranges {
         topic.select_partitions(Some(range.partition))?;
     }
+
     let ends: BTreeMap<_, _> = ranges.iter().map(|range| (range.partition, range.end)).collect();
     let ranges = ranges.into_iter().map(|range| (range.partition, range)).collect();
     let mut search =
@@ -121,6 +134,7 @@ pub(super) async fn search(
     } else {
         search.scan_backward(&reader).await?;
     }
+
     let sum = |value: fn(&ScanRange) -> i64| {
         search.ranges.values().map(value).fold(0, i64::saturating_add)
     };
@@ -156,7 +170,8 @@ async fn initial_ranges(
         let TopicPartition { partition, .. } = key;
         let start = unknowns.check(start)?;
         let end = unknowns.check(end)?;
-        // A tail that is past the end has followed a deleted topic of the same name.
+        // If a live tail is past the end, it has followed a deleted topic of the same name, and its
+        // position is ignored.
         let since = request.since.get(&partition).filter(|since| **since <= end);
         let start = since.map_or(start, |since| start.max(*since));
         let total = end.saturating_sub(start).max(0);
@@ -200,7 +215,8 @@ impl Search {
     async fn scan_backward(&mut self, reader: &TopicReader<'_>) -> Result<()> {
         let deadline = Instant::now() + TIME_BUDGET;
         let mut ranges: Vec<_> = self.ranges.values().copied().collect();
-        ranges.sort_by_key(|range| Reverse(range.urgency())); // None starves.
+        // The most urgent ranges are read first, so that no partition starves.
+        ranges.sort_by_key(|range| Reverse(range.urgency()));
         let scan = |range| async move { (range, scan_range_tail(reader, range, deadline).await) };
         let mut scans = stream::iter(ranges).map(scan).buffer_unordered(MAX_CONCURRENT_READS);
         while let Some((range, scan)) = scans.next().await {
@@ -217,8 +233,8 @@ impl Search {
     /// Returns `None` for a read whose broker is down, so that other partitions are still searched.
     fn tolerate_outage<T>(&mut self, read: Result<T>) -> Result<Option<T>> {
         match read {
-            Err(ConsoleError(StatusCode::SERVICE_UNAVAILABLE, reason)) => {
-                self.unknowns.add(&reason);
+            Err(ConsoleError { status: StatusCode::SERVICE_UNAVAILABLE, message }) => {
+                self.unknowns.add(&message);
                 Ok(None)
             }
             read => read.map(Some),
@@ -226,7 +242,8 @@ impl Search {
     }
 
     /// Merges a partition's next matches into the page by timestamp, preserving the order within each
-    /// partition. What does not fit goes back into the ranges. Returns the partitions of that.
+    /// partition. The matches that do not fit go back into the ranges, to be found again. Returns
+    /// the partitions of those matches.
     fn add_matches(&mut self, matches: Vec<MatchedRecord>) -> Vec<i32> {
         let mut index = 0;
         if let Some(first) = matches.first() {
@@ -240,6 +257,7 @@ impl Search {
             self.page.insert(index, record);
             index += 1;
         }
+
         let overflow = self.page.split_off(self.page.len().min(PAGE_SIZE));
         for record in &overflow {
             let Some(range) = self.ranges.get_mut(&record.partition) else { continue };
@@ -273,7 +291,7 @@ async fn scan_range_tail(
     let mut end = range.end;
     let mut step = INITIAL_STEP;
     let mut problem = None;
-    // This ignores the deadline, to guarantee progress.
+    // If the first step was too large, it is retried even after the deadline, to guarantee progress.
     let is_retrying_first_step = |end, step| end == range.end && step < INITIAL_STEP;
     while matches.len() < PAGE_SIZE
         && end > range.start
@@ -283,14 +301,14 @@ async fn scan_range_tail(
         let scan = reader.read(range.partition, start..end, MatchesToKeep::Last).await?;
         problem = scan.problem.or(problem);
         if scan.next_offset < end && step > 1 {
-            // The step exceeded one read.
+            // One read did not cover the step, so it missed the newest records. Retry a smaller step.
             step = (scan.next_offset.saturating_sub(start) / 2).clamp(1, step / 2);
             continue;
         }
         if scan.scanned_bytes < TARGET_READ_BYTES {
-            step = step.saturating_mul(4);
+            step = step.saturating_mul(STEP_GROWTH);
         }
-        // A full page may have dropped matches, but only ones before its first offset.
+        // A full page may have dropped older matches, so the next step ends at its first match.
         let is_full = scan.matches.len() == PAGE_SIZE;
         end = scan.matches.front().filter(|_| is_full).map_or(start, |first| first.offset);
         matches.extend(scan.matches.into_iter().rev());
@@ -308,6 +326,6 @@ pub(super) async fn get_message(
     let mut reader = TopicReader::new(caller, readers, topic);
     reader.max_display_bytes = DETAIL_BYTES;
     let record = reader.find_first(partition, offset..offset.saturating_add(1)).await?;
-    let not_found = || ConsoleError(StatusCode::NOT_FOUND, "This message no longer exists.".into());
+    let not_found = || ConsoleError::new(StatusCode::NOT_FOUND, "This message no longer exists.");
     Ok(record.ok_or_else(not_found)?.to_json())
 }

@@ -73,7 +73,7 @@ pub(super) enum MatchesToKeep {
     Last,
 }
 
-/// What the readers of all users share.
+/// The resources that are common to the readers of all users.
 pub(super) struct RecordReaders {
     registry: Option<SchemaRegistry>,
     turns: Arc<Semaphore>,
@@ -88,7 +88,7 @@ impl RecordReaders {
 /// A filtering reader for one topic.
 pub(super) struct TopicReader<'a> {
     caller: &'a Caller,
-    shared: &'a RecordReaders,
+    readers: &'a RecordReaders,
     topic: String,
     pub(super) filter: Arc<RecordFilter>,
     /// The number of bytes at which keys and values are truncated.
@@ -98,10 +98,10 @@ pub(super) struct TopicReader<'a> {
 
 impl<'a> TopicReader<'a> {
     /// Creates a reader of the previews of all committed records.
-    pub(super) fn new(caller: &'a Caller, shared: &'a RecordReaders, topic: String) -> Self {
+    pub(super) fn new(caller: &'a Caller, readers: &'a RecordReaders, topic: String) -> Self {
         Self {
             caller,
-            shared,
+            readers,
             topic,
             filter: Arc::default(),
             max_display_bytes: PREVIEW_BYTES,
@@ -135,7 +135,7 @@ impl<'a> TopicReader<'a> {
         range: Range<i64>,
         selection: MatchesToKeep,
     ) -> Result<ScanResult> {
-        let turn = Arc::clone(&self.shared.turns).acquire_owned().await;
+        let turn = Arc::clone(&self.readers.turns).acquire_owned().await;
         let client = &self.caller.client;
         let key = TopicPartition::new(&self.topic, partition);
         let offsets = [(key.clone(), range.start)].into();
@@ -150,10 +150,11 @@ impl<'a> TopicReader<'a> {
             fetched => fetched?.remove(&key),
         };
         let Some(fetched) = fetched else { return Ok(ScanResult::default()) };
+
         let caller = Arc::new(()); // Dropped if the HTTP request is canceled.
         let scanner = Scanner {
             filter: Arc::clone(&self.filter),
-            registry: self.shared.registry.clone(),
+            registry: self.readers.registry.clone(),
             max_display_bytes: self.max_display_bytes,
             end: range.end,
             selection,
@@ -161,7 +162,7 @@ impl<'a> TopicReader<'a> {
         };
         let fetched_bytes = fetched.batches.len();
         let scan = move |decompressor: &_| {
-            let _turn = &turn; // A canceled scan keeps it until it has stopped.
+            let _turn = &turn; // A canceled scan keeps its turn until it has stopped.
             scanner.scan(&fetched, decompressor, Instant::now() + MAX_SCAN_TIME)
         };
         Ok(self.caller.broker().decompress(self.caller.identity(), fetched_bytes, scan).await?)
@@ -238,6 +239,7 @@ impl Scanner {
             }
             let json = decoder.render(partition, record, self.max_display_bytes).to_string();
             result.matches.push_back(MatchedRecord { partition, offset, time_ms, json });
+            debug_assert!(result.matches.len() <= PAGE_SIZE);
         }
     }
 }

@@ -28,7 +28,7 @@ pub(super) struct AlterQuota {
 
 pub(super) async fn list_users(caller: &Caller) -> Result {
     let users = caller.client.list_users().await?.into_iter().map(|user| {
-        let mechanisms: Vec<_> = user.mechanisms.iter().map(|it| it.name()).collect();
+        let mechanisms: Vec<_> = user.mechanisms.iter().map(|mechanism| mechanism.name()).collect();
         json!({ "name": user.name, "mechanisms": mechanisms })
     });
     Ok(users.collect())

@@ -18,8 +18,11 @@ use tokio::time::Instant;
 use crate::error::{ConsoleError, Result};
 use crate::security::Credentials;
 
-/// The maximum number of sessions. A further sign-in evicts the least recently used one.
+/// The maximum number of sessions. A further sign-in evicts a session.
 const MAX_SESSIONS: usize = 100;
+
+/// The number of random bytes in a session cookie or a CSRF token.
+const TOKEN_BYTES: usize = 24;
 
 /// The idle time after which a session expires.
 const SESSION_IDLE_TIMEOUT: Duration = Duration::from_hours(8);
@@ -38,15 +41,28 @@ pub(super) struct SessionStore(Mutex<HashMap<String, SessionEntry>>);
 /// Generates an unguessable, URL-safe token.
 pub(super) fn random_token() -> Result<String> {
     let rng_error = || {
-        ConsoleError(StatusCode::INTERNAL_SERVER_ERROR, "Failed to generate a random token.".into())
+        ConsoleError::new(StatusCode::INTERNAL_SERVER_ERROR, "Failed to generate a random token.")
     };
-    Ok(URL_SAFE_NO_PAD.encode(secure_random::<24>().ok_or_else(rng_error)?))
+    Ok(URL_SAFE_NO_PAD.encode(secure_random::<TOKEN_BYTES>().ok_or_else(rng_error)?))
 }
 
 /// Returns the versions of a user's credentials, which change when the password changes or the user
 /// is recreated.
 fn credential_versions(image: &MetadataImage, user: &str) -> [RegisterVersion; 2] {
     ScramMechanism::ALL.map(|scram| image.users().credential_version(scram, user))
+}
+
+/// Ends the least recently used session of the user who has the most sessions, so that no user can
+/// end the sessions of all others.
+fn evict_session(sessions: &mut HashMap<String, SessionEntry>) {
+    let count = |user: &str| sessions.values().filter(|entry| entry.user == user).count();
+    let oldest = sessions
+        .iter()
+        .min_by_key(|(_, entry)| (Reverse(count(&entry.user)), entry.last_used_at))
+        .map(|(cookie, _)| cookie.clone());
+    if let Some(oldest) = oldest {
+        sessions.remove(&oldest);
+    }
 }
 
 impl SessionStore {
@@ -63,27 +79,24 @@ impl SessionStore {
     ) -> Result<String> {
         let image = broker.read_barrier().await?;
         let credential_versions = credential_versions(&image, &credentials.user);
-        // A user who is created in the meantime would get a session with no credentials' versions.
+        // A user who is created after this image was taken could authenticate below, but the session
+        // would not record the versions of that user's credentials.
         let user_exists = image.users().contains(&credentials.user);
         let is_valid = broker.authenticate(client, &credentials.user, &credentials.password).await;
         if !(is_valid && user_exists) {
             let message = "Invalid username or password.";
-            return Err(ConsoleError(StatusCode::UNAUTHORIZED, message.into()));
+            return Err(ConsoleError::new(StatusCode::UNAUTHORIZED, message));
         }
+
         let cookie = random_token()?;
         let mut sessions = self.lock();
-        // The user with the most sessions loses one, so that nobody can end those of all others.
-        let count = |user: &str| sessions.values().filter(|entry| entry.user == user).count();
-        let oldest = sessions
-            .iter()
-            .min_by_key(|(_, entry)| (Reverse(count(&entry.user)), entry.last_used_at))
-            .map(|(cookie, _)| cookie.clone());
-        if let Some(oldest) = oldest.filter(|_| sessions.len() >= MAX_SESSIONS) {
-            sessions.remove(&oldest);
+        if sessions.len() >= MAX_SESSIONS {
+            evict_session(&mut sessions);
         }
         let user = credentials.user;
         let last_used_at = Instant::now();
         sessions.insert(cookie.clone(), SessionEntry { user, credential_versions, last_used_at });
+        debug_assert!(sessions.len() <= MAX_SESSIONS);
         Ok(cookie)
     }
 

@@ -74,7 +74,8 @@ impl ShareStatus {
     /// group, or if the broker has stopped.
     pub(super) async fn read(caller: &Caller, group: &Group) -> Option<Self> {
         let id = group.is_share().then(|| group.id.clone())?;
-        let visible: Vec<_> = group.partitions.iter().map(|it| it.partition.clone()).collect();
+        let visible: Vec<_> =
+            group.partitions.iter().map(|entry| entry.partition.clone()).collect();
         let read =
             caller.broker().read_state(move |engine, image| Self::of(engine, image, &id, &visible));
         let mut status = read.await.ok()?;
@@ -86,16 +87,18 @@ impl ShareStatus {
         Some(status)
     }
 
-    /// `visible` is sorted.
+    /// Computes a group's status in the `visible` partitions, which must be sorted.
     fn of(engine: &Engine, image: &MetadataImage, id: &str, visible: &[TopicPartition]) -> Self {
+        debug_assert!(visible.is_sorted());
         let mut unchecked_runs = MAX_CHECKED_RUNS;
         let settings = image.group_settings(id).share;
         let dead_letter_problem =
-            dead_letter_topic(image, &settings).err().map(|it| it.to_string());
+            dead_letter_topic(image, &settings).err().map(|error| error.to_string());
         let mut status = Self { dead_letter_problem, ..Self::default() };
         let is_endangered = |run: &&ShareRun| {
             settings.dead_letter_topic.is_none() && run.delivery_count >= settings.delivery_limit
         };
+
         let active = engine.active_share_partitions_from(id, "");
         let active = active.take_while(|(group, ..)| *group == id).take(MAX_CHECKED_PARTITIONS);
         for (_, log, share) in active {

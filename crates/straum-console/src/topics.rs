@@ -111,15 +111,17 @@ impl Measurements {
         Ok(Self {
             logs: keep_known(logs, &mut unknowns),
             sizes: keep_known(sizes, &mut unknowns),
-            reports: reports?.into_iter().map(|(_, report)| unknowns.check(report)).collect(),
+            reports: reports?.into_iter().map(|entry| unknowns.check(entry.report)).collect(),
             unknowns,
         })
     }
 
     fn traffic(&self, topic: &str) -> Option<Traffic> {
         self.reports.as_ref()?.iter().try_fold(Traffic::default(), |sum, report| {
-            let share = report.topic_traffic.get(topic).copied();
-            Some(sum.merge(share.or(report.has_all_traffic.then(Traffic::default))?))
+            // A report that is complete omits only the topics without traffic.
+            let if_omitted = report.has_all_traffic.then(Traffic::default);
+            let portion = report.topic_traffic.get(topic).copied().or(if_omitted)?;
+            Some(sum.merge(portion))
         })
     }
 
@@ -127,13 +129,13 @@ impl Measurements {
     fn summarize(&self, topic: &str, partition_count: usize) -> Value {
         let total = |value: &dyn Fn(&TopicPartition) -> Option<i64>| {
             partitions_of(topic, partition_count)
-                .try_fold(0_i64, |sum, it| Some(sum.saturating_add(value(&it)?)))
+                .try_fold(0_i64, |sum, partition| Some(sum.saturating_add(value(&partition)?)))
         };
         json!({
             "name": topic,
             "partition_count": partition_count,
-            "offsets": total(&|it| self.logs.get(it).map(|log| log.end - log.start)),
-            "bytes": total(&|it| self.sizes.get(it).copied()),
+            "offsets": total(&|key| self.logs.get(key).map(|log| log.end - log.start)),
+            "bytes": total(&|key| self.sizes.get(key).copied()),
             "traffic": self.traffic(topic),
             "interval_ms": SAMPLE_INTERVAL_MS,
         })
@@ -146,6 +148,12 @@ fn partitions_of(topic: &str, count: usize) -> impl Iterator<Item = TopicPartiti
 
 fn keep_known<K: Ord, V>(results: Results<K, V>, unknowns: &mut Unknowns) -> BTreeMap<K, V> {
     results.into_iter().filter_map(|(key, result)| Some((key, unknowns.check(result)?))).collect()
+}
+
+/// A topic on a page of the list.
+struct ListedTopic {
+    name: String,
+    partition_count: usize,
 }
 
 /// Lists one page of the matching topics, sorted by name.
@@ -161,15 +169,19 @@ pub(super) async fn list_topics(caller: &Caller, query: TopicListQuery) -> Resul
             && caller.may(Operation::Describe, Resource::Topic(&topic.name))
         {
             if count >= query.skip && page.len() < PAGE_TOPICS {
-                page.push((topic.name.to_string(), topic.partition_count() as usize));
+                page.push(ListedTopic {
+                    name: topic.name.to_string(),
+                    partition_count: topic.partition_count() as usize,
+                });
             }
             count += 1;
             partition_count += topic.partition_count();
         }
     }
+
     let mut partitions = Vec::new();
     let mut has_all = true;
-    for (name, partition_count) in &page {
+    for ListedTopic { name, partition_count } in &page {
         if partitions.len() + partition_count <= MAX_MEASURED_PARTITIONS {
             partitions.extend(partitions_of(name, *partition_count));
         } else {
@@ -181,10 +193,10 @@ pub(super) async fn list_topics(caller: &Caller, query: TopicListQuery) -> Resul
         measurements.unknowns.add("there are too many partitions to measure; open a topic instead");
     }
 
-    let mut names: Vec<_> = page.iter().map(|(name, _)| name.clone()).collect();
+    let mut names: Vec<_> = page.iter().map(|topic| topic.name.clone()).collect();
     names.retain(|name| caller.may(Operation::DescribeConfigs, Resource::Topic(name)));
     let mut configs = caller.client.describe_topic_configs(&names, &LISTED_CONFIGS).await?;
-    let summaries = page.iter().map(|(name, partition_count)| {
+    let summaries = page.iter().map(|ListedTopic { name, partition_count }| {
         let mut summary = measurements.summarize(name, *partition_count);
         summary["configs"] = json!(configs.remove(name).and_then(std::result::Result::ok));
         summary
@@ -207,6 +219,7 @@ pub(super) async fn describe_topic(caller: &Caller, query: TopicQuery) -> Result
     // Read after the high watermarks, or a record that is appended in between would look unstable.
     let stable = caller.client.resolve_offsets(&partitions, OffsetSpec::Stable).await;
     let stable = keep_known(stable, &mut measurements.unknowns);
+
     let details = partitions.iter().zip(&topic.placements).map(|(partition, placement)| {
         let log = measurements.logs.get(partition);
         json!({
@@ -270,8 +283,9 @@ pub(super) async fn produce(caller: &Caller, message: ProduceMessage, bytes: usi
     caller.charge_produce(bytes).map_err(|throttle| {
         let seconds = throttle.as_secs() + 1;
         let message = format!("The producer_byte_rate quota is used up for {seconds} s.");
-        ConsoleError(StatusCode::TOO_MANY_REQUESTS, message)
+        ConsoleError::new(StatusCode::TOO_MANY_REQUESTS, message)
     })?;
+
     let topic = caller.client.describe_topic(&message.topic).await?;
     let mut producer = Producer::new(&caller.client, &topic, message.partition).await?;
     let headers = message.headers.iter();
@@ -283,5 +297,5 @@ pub(super) async fn produce(caller: &Caller, message: ProduceMessage, bytes: usi
         headers: &headers,
     });
     let (partition, offset) = producer.flush().await?.pop_first().unzip();
-    Ok(json!({ "partition": partition.map(|it| it.partition), "offset": offset }))
+    Ok(json!({ "partition": partition.map(|key| key.partition), "offset": offset }))
 }

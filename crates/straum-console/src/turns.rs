@@ -19,7 +19,8 @@ pub(super) struct CallTurns {
 
 /// The permission to run a call, until it is dropped.
 pub(super) struct Turn {
-    _permits: [Option<OwnedSemaphorePermit>; 2],
+    _user_permit: Option<OwnedSemaphorePermit>,
+    _overall_permit: Option<OwnedSemaphorePermit>,
 }
 
 impl CallTurns {
@@ -29,8 +30,9 @@ impl CallTurns {
 
     /// Waits for a user's turn.
     pub(super) async fn take(&self, user: &str) -> Turn {
-        let own = self.semaphore_of(user).acquire_owned().await.ok();
-        Turn { _permits: [own, Arc::clone(&self.all).acquire_owned().await.ok()] }
+        let user_permit = self.semaphore_of(user).acquire_owned().await.ok();
+        let overall_permit = Arc::clone(&self.all).acquire_owned().await.ok();
+        Turn { _user_permit: user_permit, _overall_permit: overall_permit }
     }
 
     fn semaphore_of(&self, user: &str) -> Arc<Semaphore> {
