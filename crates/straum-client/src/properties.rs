@@ -122,8 +122,10 @@ mod tests {
     #[test]
     fn parsing_matches_java_properties() {
         let properties = ClientProperties::parse(
-            "# comment\n  security.protocol = sasl_ssl\nsasl.mechanism:PLAIN\nssl.truststore.location=C\\:\\\\ca.pem\n\
-             empty=\nsasl.jaas.config=org.apache.Plain required \\\n   username=\"a\\\\\"b\" password=\"p=;\\u00e9 \" \\\n  other=x single='y z';\n",
+            "# comment\n  security.protocol = sasl_ssl\nsasl.mechanism:PLAIN\n\
+             ssl.truststore.location=C\\:\\\\ca.pem\n\
+             empty=\nsasl.jaas.config=org.apache.Plain required \\\n   \
+             username=\"a\\\\\"b\" password=\"p=;\\u00e9 \" \\\n  other=x single='y z';\n",
         );
         assert_eq!(properties.get("security.protocol"), Some("sasl_ssl"));
         assert_eq!(properties.get("sasl.mechanism"), Some("PLAIN"));

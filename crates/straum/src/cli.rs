@@ -104,19 +104,8 @@ impl Command {
         environment: impl IntoIterator<Item = (String, String)>,
     ) -> Result<Self, clap::Error> {
         let arguments: Vec<_> = arguments.into_iter().collect();
-        Self::parse_unredacted(arguments.clone(), environment).map_err(|error| {
-            let text = error.to_string();
-            let values = arguments.iter().filter_map(|argument| argument.to_str());
-            let mut secrets =
-                values.filter(|value| value.contains('@') || value.contains("password="));
-            match secrets.find(|secret| secret.contains(':') && text.contains(secret)) {
-                Some(secret) if error.use_stderr() => {
-                    let redacted = text.replace(secret, "<URL>");
-                    clap::Error::raw(error.kind(), redacted.trim_start_matches("error: "))
-                }
-                _ => error,
-            }
-        })
+        Self::parse_unredacted(arguments.clone(), environment)
+            .map_err(|error| redact(error, &arguments))
     }
 
     fn parse_unredacted(
@@ -126,11 +115,8 @@ impl Command {
         // The command line alone may be incomplete, so only the second pass reports errors.
         let explicit = Self::command().ignore_errors(true).try_get_matches_from(&arguments)?;
         if let Some(("serve", explicit)) = explicit.subcommand() {
-            arguments.extend(
-                settings::env_and_file_arguments(explicit, environment)?
-                    .into_iter()
-                    .map(OsString::from),
-            );
+            let implicit = settings::env_and_file_arguments(explicit, environment)?;
+            arguments.extend(implicit.into_iter().map(OsString::from));
         }
         let matches = Self::command().try_get_matches_from(arguments)?;
         if let Some(("serve", matches)) = matches.subcommand() {
@@ -160,5 +146,19 @@ impl Command {
             }
         };
         if succeeded { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    }
+}
+
+/// Replaces a URL that may contain a password, if a usage error quotes it from the arguments.
+fn redact(error: clap::Error, arguments: &[OsString]) -> clap::Error {
+    let text = error.to_string();
+    let values = arguments.iter().filter_map(|argument| argument.to_str());
+    let mut secrets = values.filter(|value| value.contains('@') || value.contains("password="));
+    match secrets.find(|secret| secret.contains(':') && text.contains(secret)) {
+        Some(secret) if error.use_stderr() => {
+            let redacted = text.replace(secret, "<URL>");
+            clap::Error::raw(error.kind(), redacted.trim_start_matches("error: "))
+        }
+        _ => error,
     }
 }

@@ -1,4 +1,4 @@
-//! What the admin commands share: their options, errors and exit codes. Each command has a module,
+//! What the admin commands have in common: their options, errors and exit codes. Each command has a module,
 //! and does its work through [`Client`].
 
 pub(super) mod acl;
@@ -37,6 +37,13 @@ Exit codes:
   3  A broker is unreachable
   4  Authentication or authorization failed
   5  The topic, group, user, ACL or quota does not exist";
+
+/// The exit codes that [`REFERENCE`] documents.
+const EXIT_FAILED: u8 = 1;
+const EXIT_USAGE: u8 = 2;
+const EXIT_UNREACHABLE: u8 = 3;
+const EXIT_DENIED: u8 = 4;
+const EXIT_NOT_FOUND: u8 = 5;
 
 /// Returns the help that follows an admin command's options.
 pub(super) fn manual(examples: &str) -> String {
@@ -86,28 +93,28 @@ pub(super) enum AdminError {
     #[error("{0}")]
     Failed(String),
     /// An error, with advice or context to print after it.
-    #[error("{0}. {1}")]
-    WithNote(Box<Self>, String),
+    #[error("{error}. {note}")]
+    WithNote { error: Box<Self>, note: String },
 }
 
 type Result<T = ()> = std::result::Result<T, AdminError>;
 
 impl AdminError {
     fn with_note(self, note: impl Into<String>) -> Self {
-        Self::WithNote(Box::new(self), note.into())
+        Self::WithNote { error: Box::new(self), note: note.into() }
     }
 
     fn exit_code(&self) -> u8 {
         match self {
-            Self::Usage(_) | Self::Options(_) => 2,
-            Self::Client(ClientError::Unreachable(_)) => 3,
-            _ if self.has_code(ResponseError::RequestTimedOut) => 3,
-            Self::Client(ClientError::Authentication(_)) => 4,
-            Self::Client(error) if error.is_denied() => 4,
-            Self::Client(error) if error.is_not_found() => 5,
-            Self::NotFound(_) => 5,
-            Self::WithNote(error, _) => error.exit_code(),
-            Self::Client(_) | Self::Io(_) | Self::Failed(_) => 1,
+            Self::Usage(_) | Self::Options(_) => EXIT_USAGE,
+            Self::Client(ClientError::Unreachable(_)) => EXIT_UNREACHABLE,
+            _ if self.has_code(ResponseError::RequestTimedOut) => EXIT_UNREACHABLE,
+            Self::Client(ClientError::Authentication(_)) => EXIT_DENIED,
+            Self::Client(error) if error.is_denied() => EXIT_DENIED,
+            Self::Client(error) if error.is_not_found() => EXIT_NOT_FOUND,
+            Self::NotFound(_) => EXIT_NOT_FOUND,
+            Self::WithNote { error, .. } => error.exit_code(),
+            Self::Client(_) | Self::Io(_) | Self::Failed(_) => EXIT_FAILED,
         }
     }
 
@@ -148,8 +155,13 @@ impl<A: clap::Subcommand> AdminArgs<A> {
         let servers = &bootstrap_servers(self.bootstrap_server.as_ref(), &properties);
         let addresses = servers.split(',').map(parse_server).collect::<Result<Vec<_>>>()?;
         let connector = self.options.connector(&properties, servers)?;
-        let timeout = self.options.timeout;
-        Ok(Client::with_request_timeout(connector, &addresses, timeout, timeout / 3))
+        let options = &self.options;
+        Ok(Client::with_request_timeout(
+            connector,
+            &addresses,
+            options.timeout,
+            options.request_timeout(),
+        ))
     }
 }
 

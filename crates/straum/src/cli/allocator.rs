@@ -12,15 +12,30 @@ use straum_broker::metrics::process::resident_bytes;
 /// The time between two checks of the resident set size.
 const CHECK_INTERVAL: Duration = Duration::from_millis(25);
 
+/// The memory budget that each arena needs, in bytes.
+const BUDGET_BYTES_PER_ARENA: usize = 512 * 1024 * 1024;
+
+/// The size from which an allocation gets a mapping of its own, in bytes. The buffers of ordinary
+/// requests are smaller, and so are reused: faulting them in would cost a fifth of the CPU time.
+const MMAP_THRESHOLD_BYTES: i32 = 4 * 1024 * 1024;
+
+/// The free memory at the top of an arena from which glibc returns that memory, in bytes.
+const TRIM_THRESHOLD_BYTES: i32 = 8 * 1024 * 1024;
+
+/// The number of equal steps into which the memory budget is divided.
+const BUDGET_STEPS: u64 = 16;
+
+/// The resident set size above which free pages are returned, in steps.
+const TRIM_ABOVE_STEPS: u64 = 14;
+
 /// Configures the allocator for a memory budget of `budget_bytes`. Must be called before any other
 /// thread is started.
 pub(super) fn configure(budget_bytes: usize) {
-    const MIB: i32 = 1 << 20;
+    let arenas = i32::try_from(budget_bytes / BUDGET_BYTES_PER_ARENA).unwrap_or(i32::MAX).max(1);
     let settings = [
-        (libc::M_ARENA_MAX, i32::try_from(budget_bytes >> 29).unwrap_or(i32::MAX).max(1)),
-        // Buffers for ordinary requests are reused. Faulting them in costs a fifth of the CPU time.
-        (libc::M_MMAP_THRESHOLD, 4 * MIB),
-        (libc::M_TRIM_THRESHOLD, 8 * MIB),
+        (libc::M_ARENA_MAX, arenas),
+        (libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES),
+        (libc::M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES),
     ];
     for (parameter, value) in settings {
         #[expect(unsafe_code, reason = "there is no safe wrapper")]
@@ -34,7 +49,8 @@ pub(super) fn configure(budget_bytes: usize) {
 
 /// Starts a thread that returns free pages to the kernel while the process is near its budget.
 pub(super) fn start_trimming(budget_bytes: usize) -> io::Result<()> {
-    let step_bytes = budget_bytes as u64 / 16;
+    let step_bytes = budget_bytes as u64 / BUDGET_STEPS;
+    // The smallest resident set size since the last trim.
     let mut low_bytes = 0;
     let watch = move || {
         loop {
@@ -42,7 +58,7 @@ pub(super) fn start_trimming(budget_bytes: usize) -> io::Result<()> {
             let Some(bytes) = resident_bytes() else { continue };
             low_bytes = bytes.min(low_bytes);
             // Trimming blocks allocations, so it is repeated only once the process has grown again.
-            if bytes > (14 * step_bytes).max(low_bytes + step_bytes) {
+            if bytes > (TRIM_ABOVE_STEPS * step_bytes).max(low_bytes + step_bytes) {
                 trim();
                 low_bytes = resident_bytes().unwrap_or(0);
             }
@@ -77,7 +93,8 @@ mod tests {
         };
         let (freed, _retained): (Vec<_>, Vec<_>) =
             (0..1_000).map(|_| (vec![1_u8; 100_000], vec![1_u8; 100_000])).unzip();
-        let holes: Vec<_> = freed.into_iter().map(|it| it[50_000..].as_ptr().addr()).collect();
+        let holes: Vec<_> =
+            freed.into_iter().map(|buffer| buffer[50_000..].as_ptr().addr()).collect();
         assert!(holes.iter().filter(is_resident).count() > 500);
         trim();
         assert!(holes.iter().filter(is_resident).count() < 500);

@@ -6,8 +6,13 @@ use clap::ValueEnum;
 use straum_broker::metadata::security_protocol::SecurityProtocol;
 use straum_broker::net::tls::ClientAuth;
 
-/// A listener's protocol, and its port as given in `--listen`.
-pub(super) type ListenerId = (SecurityProtocol, u16);
+/// What a value of `--ssl-client-auth` can select a listener by.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ListenerId {
+    pub(super) protocol: SecurityProtocol,
+    /// The port as given in `--listen`, which may be 0.
+    pub(super) port: u16,
+}
 
 /// The listeners that a value applies to. The later variant takes precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -19,7 +24,10 @@ enum Scope {
 
 /// A value of `--ssl-client-auth`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ClientAuthSetting(Scope, ClientAuth);
+pub(super) struct ClientAuthSetting {
+    scope: Scope,
+    client_auth: ClientAuth,
+}
 
 /// The reason why client certificates are misconfigured.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -51,13 +59,14 @@ impl FromStr for ClientAuthSetting {
             Ok(SecurityProtocol::SaslSsl) => Scope::SaslSsl,
             _ => Scope::Port(scope.parse().map_err(|_| ClientAuthError::Syntax)?),
         };
-        Ok(Self(scope, ClientAuth::from_str(value, true).map_err(|_| ClientAuthError::Syntax)?))
+        let client_auth = ClientAuth::from_str(value, true).map_err(|_| ClientAuthError::Syntax)?;
+        Ok(Self { scope, client_auth })
     }
 }
 
 impl ClientAuthSetting {
-    fn applies_to(self, (protocol, port): ListenerId) -> bool {
-        match self.0 {
+    fn applies_to(self, ListenerId { protocol, port }: ListenerId) -> bool {
+        match self.scope {
             Scope::Ssl => protocol == SecurityProtocol::Ssl,
             Scope::SaslSsl => protocol == SecurityProtocol::SaslSsl,
             Scope::Port(scope) => protocol.has_tls() && port == scope,
@@ -71,16 +80,22 @@ pub(super) fn resolve(
     has_truststore: bool,
     listeners: &[ListenerId],
 ) -> Result<Vec<ClientAuth>, ClientAuthError> {
-    if !settings.iter().all(|setting| listeners.iter().any(|it| setting.applies_to(*it))) {
+    if !settings.iter().all(|setting| listeners.iter().any(|id| setting.applies_to(*id))) {
         return Err(ClientAuthError::NoListener);
     }
-    let default = has_truststore.then_some(ClientAuthSetting(Scope::Ssl, ClientAuth::Required));
+
+    let default = has_truststore
+        .then_some(ClientAuthSetting { scope: Scope::Ssl, client_auth: ClientAuth::Required });
     let resolve = |listener: &ListenerId| {
-        let applicable = default.iter().chain(settings).filter(|it| it.applies_to(*listener));
-        applicable.max_by_key(|it| it.0).map_or(ClientAuth::None, |it| it.1)
+        let applicable =
+            default.iter().chain(settings).filter(|setting| setting.applies_to(*listener));
+        // Of several settings with the same scope, the last applies, so the default comes first.
+        let most_specific = applicable.max_by_key(|setting| setting.scope);
+        most_specific.map_or(ClientAuth::None, |setting| setting.client_auth)
     };
     let resolved: Vec<_> = listeners.iter().map(resolve).collect();
-    let is_used = resolved.iter().any(|it| *it != ClientAuth::None);
+
+    let is_used = resolved.iter().any(|client_auth| *client_auth != ClientAuth::None);
     if is_used && !has_truststore {
         return Err(ClientAuthError::NoTruststore);
     }
@@ -100,10 +115,11 @@ mod tests {
     #[test]
     fn most_specific_value_applies_and_values_without_effect_are_rejected() {
         let resolve = |values: &[&str], has_truststore, listeners: &[ListenerId]| {
-            let settings: Result<Vec<_>, _> = values.iter().map(|it| it.parse()).collect();
+            let settings: Result<Vec<_>, _> = values.iter().map(|value| value.parse()).collect();
             resolve(&settings?, has_truststore, listeners)
         };
-        let all = [(Ssl, 1), (Ssl, 2), (SaslSsl, 3), (Plaintext, 4)];
+        let all = [(Ssl, 1), (Ssl, 2), (SaslSsl, 3), (Plaintext, 4)]
+            .map(|(protocol, port)| ListenerId { protocol, port });
         for (values, expected) in [
             (&[][..], Ok(vec![Required, Required, None, None])),
             (&["requested"], Ok(vec![Requested, Requested, None, None])),

@@ -14,6 +14,9 @@ use straum_protocol::scram::ScramMechanism;
 use straum_protocol::secret::Secret;
 use zeroize::Zeroizing;
 
+/// The number of brokers that do not respond which an operation has time to wait for.
+const ATTEMPTS_PER_TIMEOUT: u32 = 3;
+
 /// The options that secure a client's connections.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Connection")]
@@ -118,6 +121,11 @@ pub(super) fn prompt_for_password(prompt: &str) -> io::Result<Secret> {
 }
 
 impl ClientOptions {
+    /// Returns the limit on the wait for each connection and response.
+    pub(super) fn request_timeout(&self) -> Duration {
+        self.timeout / ATTEMPTS_PER_TIMEOUT
+    }
+
     /// Reads the properties file, if one is named.
     pub(super) fn properties(&self) -> Result<ClientProperties, OptionsError> {
         match flag_or_variable(self.command_config.as_ref(), "COMMAND_CONFIG") {
@@ -135,12 +143,17 @@ impl ClientOptions {
         properties: &ClientProperties,
         servers: &str,
     ) -> Result<NetworkConnector, OptionsError> {
-        let prefixes = servers.split(',').filter_map(|it| Some(it.trim().split_once("://")?.0));
+        let prefixes = servers
+            .split(',')
+            .filter_map(|server| server.trim().split_once("://"))
+            .map(|(prefix, _)| prefix);
         let protocols = prefixes.chain(properties.get("security.protocol")).map(str::parse);
         let protocols: Vec<SecurityProtocol> = protocols.collect::<Result<_, _>>()?;
+        let has_tls = protocols.iter().any(|protocol| protocol.has_tls());
+        let has_sasl = protocols.iter().any(|protocol| protocol.has_sasl());
         Ok(NetworkConnector {
-            tls: self.tls_client(properties, protocols.iter().any(|it| it.has_tls()))?,
-            sasl: self.sasl_credentials(properties, protocols.iter().any(|it| it.has_sasl()))?,
+            tls: self.tls_client(properties, has_tls)?,
+            sasl: self.sasl_credentials(properties, has_sasl)?,
         })
     }
 
@@ -163,6 +176,7 @@ impl ClientOptions {
         if !is_requested && !has_tls && ca.is_none() && certificate.is_none() {
             return Ok(None);
         }
+
         let inline = ["ssl.truststore.certificates", "ssl.keystore.key"];
         if let Some(name) = inline.into_iter().find(|name| properties.get(name).is_some()) {
             return Err(OptionsError::InlinePem(name));
@@ -188,6 +202,7 @@ impl ClientOptions {
         if !has_sasl && user.is_none() && mechanism.is_none() && !has_flag {
             return Ok(None);
         }
+
         let mechanism = mechanism.as_deref().or(properties.get("sasl.mechanism"));
         let mechanism = mechanism.unwrap_or(ScramMechanism::Sha256.name()).to_uppercase();
         let user_in_file = properties.jaas_option("username");
@@ -196,6 +211,7 @@ impl ClientOptions {
             None if mechanism == OAUTHBEARER => "the token's subject".to_owned(),
             None => return Err(OptionsError::NoUser),
         };
+        // The password in the file belongs to the user in the file.
         let in_file =
             properties.jaas_option("password").filter(|_| user_in_file.as_ref() == Some(&user));
         let password = self.password(&user, in_file)?;

@@ -7,9 +7,12 @@ use straum_broker::metadata::config_defs::{CONFIG_DEFS, ConfigDef, ConfigEffect}
 use straum_broker::metadata::configs::{BrokerConfigs, ConfigMap};
 use straum_broker::metadata::group_configs::GroupConfigs;
 
-/// The broker configs that were set explicitly.
+/// The options that stand for Kafka's broker configs.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ConfigOptions(pub(super) ConfigMap);
+pub(super) struct ConfigOptions {
+    /// The broker configs that were set explicitly.
+    pub(super) explicit: ConfigMap,
+}
 
 /// Returns the broker configs that have an effect, with their names.
 fn effective_configs() -> impl Iterator<Item = (&'static str, &'static ConfigDef)> {
@@ -53,11 +56,11 @@ impl FromArgMatches for ConfigOptions {
         let configs = BrokerConfigs { static_configs: explicit.collect(), ..Default::default() };
         let checked = GroupConfigs::new(None, &configs).validate();
         checked.map_err(|error| clap::Error::raw(ErrorKind::ArgumentConflict, error))?;
-        Ok(Self(configs.static_configs))
+        Ok(Self { explicit: configs.static_configs })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        self.0.extend(Self::from_arg_matches(matches)?.0);
+        self.explicit.extend(Self::from_arg_matches(matches)?.explicit);
         Ok(())
     }
 }

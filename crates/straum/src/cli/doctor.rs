@@ -63,7 +63,8 @@ enum DoctorError {
 /// Runs the checks, writes a line for each to `out`, and returns whether all of them passed.
 pub(super) fn run(args: &DoctorArgs, out: &mut impl Write) -> bool {
     let explicit = args.target.as_ref().or(args.bootstrap_server.as_ref());
-    let properties = args.options.properties().unwrap_or_default(); // `check_broker` reports errors.
+    // If the properties cannot be read, `check_broker` reports that.
+    let properties = args.options.properties().unwrap_or_default();
     let target = &bootstrap_servers(explicit, &properties);
     let is_url = target.contains("://") || is_memory_url(target) || target.contains(['=', '@']);
     let is_broker = args.journal.is_none() && (!is_url || target.parse::<ListenAddress>().is_ok());
@@ -95,6 +96,7 @@ fn check_storage(
         }
         StorageUrls::Database(_) => {}
     }
+
     let Some(database) = database else { return Ok(true) };
     let durability =
         runtime.block_on(database.read_durability()).map_err(|error| unusable(error.into()))?;
@@ -112,14 +114,18 @@ fn check_storage(
             writeln!(out, "✓ commits wait for {names} (grant pg_monitor to see the standbys)")
         }
     }?;
+
     let mut has_primary = false;
     for (host, role) in runtime.block_on(database.probe_hosts()) {
         match role {
-            Ok(role) if role.is_primary && std::mem::replace(&mut has_primary, true) => writeln!(
+            Ok(role) if role.is_primary && has_primary => writeln!(
                 out,
                 "! {host} also accepts writes; unless it is the same server, stop the old primary"
             ),
-            Ok(role) if role.is_primary => writeln!(out, "✓ {host} accepts writes"),
+            Ok(role) if role.is_primary => {
+                has_primary = true;
+                writeln!(out, "✓ {host} accepts writes")
+            }
             Ok(role) if role.standby_names.is_empty() => writeln!(
                 out,
                 "! {host} is a standby without synchronous_standby_names, so its commits would \
@@ -144,7 +150,7 @@ fn check_broker(
     let connector = options.connector(&options.properties()?, servers)?;
     let first = servers.split(',').next().unwrap_or(servers);
     let address = first.split_once("://").map_or(first, |(_, address)| address);
-    let timeout = options.timeout / 3;
+    let timeout = options.request_timeout();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let bootstrap = Endpoint::bootstrap(address);
     let mut steps = Vec::new();

@@ -17,6 +17,12 @@ use super::jwks::JwksError;
 use super::settings::ListenAddress;
 use super::users::UsersFileError;
 
+/// The exit codes that `straum serve --help` documents.
+const EXIT_RETRIABLE: u8 = 1;
+const EXIT_INVALID_SETTINGS: u8 = 2;
+const EXIT_UNUSABLE_STORAGE: u8 = 3;
+const EXIT_FATAL: u8 = 4;
+
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The reason why a broker failed to start, or stopped without a signal.
@@ -123,7 +129,7 @@ impl ServeError {
             | Self::Listen { .. }
             | Self::CacheDirectory { .. }
             | Self::OutOfSpace { .. }
-            | Self::UnreachableStorage { .. } => 1,
+            | Self::UnreachableStorage { .. } => EXIT_RETRIABLE,
             Self::StoreUrl { .. }
             | Self::Urls(_)
             | Self::Tls(_)
@@ -134,20 +140,22 @@ impl ServeError {
             | Self::WildcardAdvertised(_)
             | Self::DuplicateAddress(_)
             | Self::UsersFile { .. }
-            | Self::Jwks { .. } => 2,
+            | Self::Jwks { .. } => EXIT_INVALID_SETTINGS,
             Self::UnusableStorage { .. }
             | Self::CorruptStorage { .. }
-            | Self::IncompleteStorage { .. } => 3,
-            Self::Fatal(_) => 4,
+            | Self::IncompleteStorage { .. } => EXIT_UNUSABLE_STORAGE,
+            Self::Fatal(_) => EXIT_FATAL,
         }
     }
 }
 
 fn is_caused_by_full_disk(error: &BoxError) -> bool {
-    match (error.downcast_ref(), error.downcast_ref()) {
-        (Some(OpenError::Io { error, .. }), _) => is_out_of_space(error.kind()),
-        (_, Some(FatalError::Journal(failure))) => is_out_of_space(failure.kind),
-        (_, Some(FatalError::Bootstrap(Rejection::NoCapacity(_)))) => true,
+    if let Some(OpenError::Io { error, .. }) = error.downcast_ref() {
+        return is_out_of_space(error.kind());
+    }
+    match error.downcast_ref() {
+        Some(FatalError::Journal(failure)) => is_out_of_space(failure.kind),
+        Some(FatalError::Bootstrap(Rejection::NoCapacity(_))) => true,
         _ => false,
     }
 }

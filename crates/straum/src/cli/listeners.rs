@@ -17,7 +17,7 @@ use straum_broker::net::tls::{ClientAuth, TlsAcceptor};
 use tokio::net::{TcpListener, TcpSocket, lookup_host};
 use tracing::field::display;
 
-use super::client_auth;
+use super::client_auth::{self, ListenerId};
 use super::error::ServeError;
 use super::settings::{ListenAddress, Settings};
 
@@ -35,7 +35,13 @@ pub(super) struct BoundListener {
     sockets: Vec<TcpSocket>,
 }
 
-/// Loads the TLS certificate, which the listeners and the console share.
+/// The sockets of a host's addresses, which all have the same port.
+struct BoundHost {
+    sockets: Vec<TcpSocket>,
+    port: u16,
+}
+
+/// Loads the TLS certificate of the listeners and the console.
 pub(super) fn load_certificate(
     settings: &Settings,
     metrics: &Metrics,
@@ -61,7 +67,7 @@ pub(super) async fn bind_all(
         if protocol.has_tls() && tls.is_none() {
             return Err(ServeError::MissingCertificate { address: address.clone(), protocol });
         }
-        let (sockets, port) = bind_host(&resolved, address.port).map_err(failed)?;
+        let BoundHost { sockets, port } = bind_host(&resolved, address.port).map_err(failed)?;
         let address = ListenAddress { port, ..address.clone() };
         let advertised = settings.advertised_address(index, &address);
         let principal_mapping = settings.ssl_principal_mapping_rules.clone().unwrap_or_default();
@@ -70,12 +76,16 @@ pub(super) async fn bind_all(
             ListenerConfig { index, protocol, tls, client_auth, principal_mapping, advertised };
         listeners.push(BoundListener { listener, address, sockets });
     }
+
     let has_tls_listener = listeners.iter().any(|bound| bound.listener.tls.is_some());
     if tls.is_some() && !has_tls_listener && !settings.monitor_has_tls() {
         return Err(ServeError::UnusedCertificate);
     }
+
     let ids = listeners.iter().zip(&settings.listen);
-    let ids: Vec<_> = ids.map(|(bound, given)| (bound.listener.protocol, given.port)).collect();
+    let ids: Vec<_> = ids
+        .map(|(bound, given)| ListenerId { protocol: bound.listener.protocol, port: given.port })
+        .collect();
     let has_truststore = settings.tls_client_ca.is_some();
     let resolved = client_auth::resolve(&settings.ssl_client_auth, has_truststore, &ids)?;
     for (bound, client_auth) in listeners.iter_mut().zip(resolved) {
@@ -125,9 +135,8 @@ async fn resolve_host(host: &str) -> io::Result<BTreeSet<SocketAddr>> {
     Ok(ips.map(|ip| (ip, 0).into()).into())
 }
 
-/// Binds the same port on all addresses, and returns the sockets and that port. Port 0 selects a
-/// free one.
-fn bind_host(resolved: &BTreeSet<SocketAddr>, port: u16) -> io::Result<(Vec<TcpSocket>, u16)> {
+/// Binds the same port on all addresses. Port 0 selects a free port.
+fn bind_host(resolved: &BTreeSet<SocketAddr>, port: u16) -> io::Result<BoundHost> {
     let mut attempts = if port == 0 { EPHEMERAL_PORT_ATTEMPTS } else { 1 };
     loop {
         attempts -= 1;
@@ -140,10 +149,7 @@ fn bind_host(resolved: &BTreeSet<SocketAddr>, port: u16) -> io::Result<(Vec<TcpS
 
 /// Skips unavailable IPv6 addresses if another address can be bound: many hosts resolve a name to
 /// `::1` although IPv6 is disabled.
-fn try_bind_host(
-    resolved: &BTreeSet<SocketAddr>,
-    mut port: u16,
-) -> io::Result<(Vec<TcpSocket>, u16)> {
+fn try_bind_host(resolved: &BTreeSet<SocketAddr>, mut port: u16) -> io::Result<BoundHost> {
     let mut sockets = Vec::new();
     let mut skipped = io::Error::from(io::ErrorKind::AddrNotAvailable);
     for mut address in resolved.iter().copied() {
@@ -157,7 +163,7 @@ fn try_bind_host(
             Err(error) => return Err(error),
         }
     }
-    if sockets.is_empty() { Err(skipped) } else { Ok((sockets, port)) }
+    if sockets.is_empty() { Err(skipped) } else { Ok(BoundHost { sockets, port }) }
 }
 
 fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
@@ -186,7 +192,7 @@ mod tests {
     #[tokio::test]
     async fn only_unavailable_ipv6_addresses_are_skipped() {
         let count = |hosts: &[&str], port| {
-            bind_host(&socket_addresses(hosts), port).map(|(sockets, _)| sockets.len()).ok()
+            bind_host(&socket_addresses(hosts), port).map(|bound| bound.sockets.len()).ok()
         };
         let loopback = "127.0.0.1";
         let foreign_v6 = "2001:db8::1";
@@ -202,7 +208,8 @@ mod tests {
 
     #[tokio::test]
     async fn port_zero_binds_the_same_port_on_all_addresses() {
-        let (sockets, port) = bind_host(&resolve_host("localhost").await.unwrap(), 0).unwrap();
+        let BoundHost { sockets, port } =
+            bind_host(&resolve_host("localhost").await.unwrap(), 0).unwrap();
         assert_ne!(port, 0);
         assert!(sockets.iter().all(|socket| socket.local_addr().unwrap().port() == port));
     }

@@ -28,8 +28,10 @@ use super::settings::Settings;
 /// The maximum number of events logged per call site in one [`WINDOW`].
 const MAX_EVENTS: u64 = 10;
 
+/// The period of the rate limit.
 const WINDOW: Duration = Duration::from_mins(1);
 
+/// The length at which a field of a text log line is cut off, in characters.
 const MAX_FIELD_CHARS: usize = 5_000;
 
 /// The maximum size of the lines that wait for stderr, in bytes. Even the shortest lines reach this
@@ -132,17 +134,23 @@ struct RateWindow {
     events: u64,
 }
 
+/// What the rate limit decides for an event.
+#[derive(Debug, PartialEq, Eq)]
+struct Admission {
+    is_logged: bool,
+    /// If the event opens a new window, the number of events that the previous window suppressed.
+    suppressed: u64,
+}
+
 impl RateWindow {
-    /// Counts an event. Returns whether to log it and, if it opens a new window, how many events
-    /// the previous window suppressed.
-    fn record_event(&mut self, now: Instant) -> (bool, u64) {
+    fn record_event(&mut self, now: Instant) -> Admission {
         let mut suppressed = 0;
         if now.duration_since(self.started_at) >= WINDOW {
             suppressed = self.events.saturating_sub(MAX_EVENTS);
             *self = Self { started_at: now, events: 0 };
         }
         self.events += 1;
-        (self.events <= MAX_EVENTS, suppressed)
+        Admission { is_logged: self.events <= MAX_EVENTS, suppressed }
     }
 }
 
@@ -154,10 +162,10 @@ impl<S: Subscriber> Layer<S> for RateLimitLayer {
                 || LevelFilter::current() > LevelFilter::INFO;
         }
         if event.metadata().target() == audit::TARGET {
-            return true; // It is limited per client.
+            return true; // The audit log has its own limit for each client.
         }
         let now = Instant::now();
-        let (is_enabled, suppressed) = {
+        let Admission { is_logged, suppressed } = {
             let mut windows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             let window = windows.entry(event.metadata().callsite());
             window.or_insert(RateWindow { started_at: now, events: 0 }).record_event(now)
@@ -168,7 +176,7 @@ impl<S: Subscriber> Layer<S> for RateLimitLayer {
                 "earlier repeats of the following message were suppressed"
             );
         }
-        is_enabled
+        is_logged
     }
 }
 
@@ -217,9 +225,10 @@ mod tests {
     fn excess_events_are_suppressed_and_counted() {
         let start = Instant::now();
         let mut window = RateWindow { started_at: start, events: 0 };
-        let logged = (0..1_000).filter(|_| window.record_event(start) == (true, 0)).count();
+        let logged_after = |suppressed| Admission { is_logged: true, suppressed };
+        let logged = (0..1_000).filter(|_| window.record_event(start) == logged_after(0)).count();
         assert_eq!(logged, 10);
-        assert_eq!(window.record_event(start + WINDOW), (true, 990));
-        assert_eq!(window.record_event(start + 2 * WINDOW), (true, 0));
+        assert_eq!(window.record_event(start + WINDOW), logged_after(990));
+        assert_eq!(window.record_event(start + 2 * WINDOW), logged_after(0));
     }
 }

@@ -53,12 +53,24 @@ use super::{jwks, logging, users};
 /// several hundred threads that may read from the disk opens two files.
 const RESERVED_FILE_DESCRIPTORS: u64 = 1_024;
 
+/// Even if the open file limit is low, connections may use one in this many descriptors.
+const LOW_FILE_LIMIT_DIVISOR: u64 = 4;
+
+const MIB: usize = 1024 * 1024;
+const GIB: u64 = 1024 * 1024 * 1024;
+
 /// The default port of the console and the monitoring endpoints.
 const CONSOLE_PORT: u16 = 8_092;
 
 /// The number of blocking threads beyond those that requests can pay for from the memory budget.
 /// The object storage client and background maintenance need their own.
 const SPARE_BLOCKING_THREADS: usize = 64;
+
+/// The runtime for large requests gets one worker thread for this many cores.
+const CORES_PER_LARGE_REQUEST_THREAD: usize = 4;
+
+/// The least number of worker threads for large requests.
+const MIN_LARGE_REQUEST_THREADS: usize = 2;
 
 /// The pause between attempts to reach PostgreSQL at startup.
 const DATABASE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -114,19 +126,22 @@ fn start_and_serve(settings: &Settings, heap_bytes: fn() -> usize) -> Result<(),
     let large_requests = tokio::runtime::Builder::new_multi_thread()
         .enable_time()
         .thread_name("large-requests")
-        .worker_threads(thread::available_parallelism().map_or(2, |cores| (cores.get() / 4).max(2)))
+        .worker_threads(large_request_threads())
         .max_blocking_threads(memory.clients_bytes / READ_THREAD_BYTES)
         .build()?;
+
     let metrics = Metrics::default();
     let tls = listeners::load_certificate(settings, &metrics)?;
     let listeners = runtime.block_on(listeners::bind_all(settings, tls.as_ref()))?;
-    if settings.users.is_some() && !listeners.iter().any(|it| it.listener.protocol.has_sasl()) {
+    if settings.users.is_some() && !listeners.iter().any(|bound| bound.listener.protocol.has_sasl())
+    {
         warn!(
             "--users is set, but no listener uses SASL; prefix --listen with SASL_SSL:// or SASL_PLAINTEXT://"
         );
     }
     let max_connections = fit_connections_to_memory(settings.max_connections, memory, &listeners);
     let max_connections = fit_connections_to_file_limit(max_connections);
+
     let urls = settings.storage_urls()?;
     let location =
         urls.as_ref().map_or(settings.data_dir.display().to_string(), ToString::to_string);
@@ -135,18 +150,9 @@ fn start_and_serve(settings: &Settings, heap_bytes: fn() -> usize) -> Result<(),
         None => open_standalone(settings, &listeners)?,
     };
     let (broker, stopped) = BrokerHandle::start(broker, metrics.clone())?;
+
     let mut server = ServerState::new(broker, metrics, max_connections);
-    let max_heap_bytes =
-        if settings.uses_memory_store() { usize::MAX } else { memory.heap_bytes() };
-    server.limits.memory.limit_heap(heap_bytes, max_heap_bytes);
-    let budget = Arc::clone(&server.limits.memory);
-    // The requests that fill the heap could keep a task from running.
-    thread::Builder::new().name("shed-load".into()).spawn(move || {
-        loop {
-            thread::sleep(HEAP_CHECK_INTERVAL);
-            budget.shed_load();
-        }
-    })?;
+    limit_heap(settings, memory, &server, heap_bytes)?;
     server.has_partition_metrics = settings.partition_metrics;
     server.large_requests = Some(large_requests.handle().clone());
     if settings.oauth_keys.is_some() {
@@ -156,6 +162,7 @@ fn start_and_serve(settings: &Settings, heap_bytes: fn() -> usize) -> Result<(),
             subject_claim: settings.sasl_oauthbearer_sub_claim_name.clone(),
         }));
     }
+
     let result = runtime.block_on(serve(settings, listeners, tls, Arc::new(server), stop, stopped));
     // The remaining tasks serve clients that are not reading their responses. Let their threads die
     // with the process: glibc 2.36 can crash when an exiting thread is detached (sourceware bug
@@ -172,6 +179,33 @@ fn start_and_serve(settings: &Settings, heap_bytes: fn() -> usize) -> Result<(),
     })
 }
 
+fn large_request_threads() -> usize {
+    let cores = thread::available_parallelism().map_or(1, usize::from);
+    (cores / CORES_PER_LARGE_REQUEST_THREAD).max(MIN_LARGE_REQUEST_THREADS)
+}
+
+/// Makes the server shed load while the heap exceeds its limit.
+fn limit_heap(
+    settings: &Settings,
+    memory: MemoryAllotments,
+    server: &ServerState,
+    heap_bytes: fn() -> usize,
+) -> io::Result<()> {
+    // The store `memory:` keeps all records on the heap, so shedding load could not shrink it.
+    let max_heap_bytes =
+        if settings.uses_memory_store() { usize::MAX } else { memory.heap_bytes() };
+    server.limits.memory.limit_heap(heap_bytes, max_heap_bytes);
+    let budget = Arc::clone(&server.limits.memory);
+    // This needs a thread: the requests that fill the heap could keep a task from running.
+    thread::Builder::new().name("shed-load".into()).spawn(move || {
+        loop {
+            thread::sleep(HEAP_CHECK_INTERVAL);
+            budget.shed_load();
+        }
+    })?;
+    Ok(())
+}
+
 /// Logs the memory budget, and returns how many of the requested connections fit within it.
 fn fit_connections_to_memory(
     requested: u32,
@@ -182,7 +216,7 @@ fn fit_connections_to_memory(
     let connection_bytes = if has_tls { TLS_CONNECTION_BYTES } else { CONNECTION_BYTES };
     let available = MemoryBudget::max_connections(memory.clients_bytes, connection_bytes);
     let max_connections = u32::try_from(available).unwrap_or(u32::MAX).min(requested);
-    info!(budget_mib = memory.total_bytes >> 20, max_connections, "memory budget");
+    info!(budget_mib = memory.total_bytes / MIB, max_connections, "memory budget");
     max_connections
 }
 
@@ -192,7 +226,9 @@ fn fit_connections_to_file_limit(requested: u32) -> u32 {
         Ok(file_limit) => file_limit,
         Err(_) => rlimit::Resource::NOFILE.get_soft().unwrap_or(u64::MAX),
     };
-    let available = file_limit.saturating_sub(RESERVED_FILE_DESCRIPTORS).max(file_limit / 4);
+    let available = file_limit
+        .saturating_sub(RESERVED_FILE_DESCRIPTORS)
+        .max(file_limit / LOW_FILE_LIMIT_DIVISOR);
     let max_connections = u32::try_from(available).unwrap_or(u32::MAX).min(requested);
     if max_connections < requested {
         warn!(
@@ -240,9 +276,10 @@ fn open_clustered(
         }
         StorageUrls::Database(_) => info!(store = %url, "storing data in PostgreSQL"),
     }
+
     let address = advertised_address(settings, listeners)?;
     let mut attempts = 1;
-    let (journal, now) = loop {
+    let OpenedJournal { journal, now } = loop {
         let store = wait_for_storage(settings, urls, runtime, metrics)?;
         let database = store.database.clone();
         match open_journal(settings, url, store, runtime) {
@@ -284,13 +321,20 @@ fn wait_for_storage(
     }
 }
 
-/// Loads the newest snapshot, and returns the journal with the time by the storage's clock.
+/// A cluster journal whose newest snapshot is loaded.
+struct OpenedJournal {
+    journal: ClusterJournal,
+    /// The time by the storage's clock.
+    now: Now,
+}
+
+/// Loads the newest snapshot, and reads the storage's clock.
 fn open_journal(
     settings: &Settings,
     url: &str,
     store: ClusterStorage,
     runtime: &Handle,
-) -> Result<(ClusterJournal, Now), ServeError> {
+) -> Result<OpenedJournal, ServeError> {
     // Probe the bucket while the journal is being read.
     let probe = runtime.spawn({
         let objects = Arc::clone(&store.objects);
@@ -312,7 +356,7 @@ fn open_journal(
         OpenError::Io { .. } => ServeError::unreachable(url, error),
         _ => ServeError::open(&url, error),
     })?;
-    Ok((journal, now))
+    Ok(OpenedJournal { journal, now })
 }
 
 async fn open_storage(
@@ -321,7 +365,7 @@ async fn open_storage(
     metrics: &Metrics,
 ) -> Result<ClusterStorage, StorageOpenError> {
     let if_empty = if settings.existing { IfEmpty::Fail } else { IfEmpty::Create };
-    let cache = settings.cache_dir.as_deref().map(|dir| (dir, settings.cache_gib << 30));
+    let cache = settings.cache_dir.as_deref().map(|dir| (dir, settings.cache_gib * GIB));
     let store = ClusterStorage::open(urls, if_empty, cache, metrics.storage()).await?;
     store.objects.limit_cache(settings.memory().cache_bytes());
     if let Some((database, _)) = &store.database {
@@ -390,7 +434,7 @@ fn broker_options(settings: &Settings, listeners: &[BoundListener]) -> BrokerOpt
             addresses.join(" and ")
         ),
         data_dir: settings.local_data_dir().cloned().unwrap_or_default(),
-        configs: settings.broker_configs.0.clone(),
+        configs: settings.broker_configs.explicit.clone(),
         acl_options: AclOptions {
             super_users: settings.super_users(),
             allows_if_no_acl_found: settings.allow_everyone_if_no_acl_found,
@@ -426,6 +470,7 @@ async fn serve(
         let loaded = jwks::load_and_watch(location.clone(), Arc::clone(&server)).await;
         loaded.map_err(|source| ServeError::Jwks { location, source })?;
     }
+
     let stop = stop.into_graceful();
     start_listeners(settings, listeners, tls, &server).await?;
     start_maintenance(settings, &server);
@@ -465,6 +510,7 @@ fn log_cluster_summary(broker: &Broker, settings: &Settings) {
     } else {
         info!(cluster_name, %cluster_id, node_id, "recovered an existing single-broker cluster");
     }
+
     let mut super_users = Vec::from_iter(settings.super_users());
     if !super_users.is_empty() {
         super_users.sort_unstable();
@@ -476,14 +522,15 @@ fn log_cluster_summary(broker: &Broker, settings: &Settings) {
     } else {
         info!("ACLs are not enforced; use --acls to enable authorization");
     }
+
     let configs = image.broker_configs();
     info!(retained = configs.describe_retention(), "default topic retention");
     if **configs != BrokerConfigs::default() {
-        let [static_configs, dynamic_configs] =
-            [&configs.static_configs, &configs.dynamic_configs].map(to_json);
+        let static_configs = to_json(&configs.static_configs);
+        let dynamic_configs = to_json(&configs.dynamic_configs);
         info!(%static_configs, %dynamic_configs, "the cluster's broker configs");
     }
-    for ignored in configs.find_ignored_options(&settings.broker_configs.0) {
+    for ignored in configs.find_ignored_options(&settings.broker_configs.explicit) {
         let IgnoredOption { option, config, option_value, cluster_value } = ignored;
         if config == CLEANER_ENABLE && disables_compaction(settings) {
             continue;
@@ -499,10 +546,11 @@ fn log_cluster_summary(broker: &Broker, settings: &Settings) {
     }
 }
 
-/// This option overrides the cluster's value, which a repair may have reverted. Compaction starts
-/// before an operator could correct that.
+/// Returns whether `--log-cleaner-enable false` is set. Unlike the other broker configs, this
+/// option overrides the cluster's value: a repair may have reverted that value, and compaction
+/// would start before an operator could correct it.
 fn disables_compaction(settings: &Settings) -> bool {
-    let option = settings.broker_configs.0.get(CLEANER_ENABLE);
+    let option = settings.broker_configs.explicit.get(CLEANER_ENABLE);
     option.is_some_and(|value| value.trim().eq_ignore_ascii_case("false"))
 }
 

@@ -27,23 +27,29 @@ const ENVIRONMENT_PREFIX: &str = "STRAUM_SERVER_";
 const SETTINGS_WITH_COMMAS: [&str; 4] =
     ["store", "journal", "schema-registry", "ssl-principal-mapping-rules"];
 
+/// The default of `--linger` for object storage, which bills each request.
 const DEFAULT_LINGER_MS: u64 = 100;
 
-/// Pairs of settings of which the first has no effect without the second.
-const DEPENDENCIES: [(&str, &str); 13] = [
-    ("oauth_issuer", "oauth_keys"),
-    ("oauth_audience", "oauth_keys"),
-    ("sasl_oauthbearer_sub_claim_name", "oauth_keys"),
-    ("ssl_principal_mapping_rules", "tls_client_ca"),
-    ("allow_everyone_if_no_acl_found", "acls"),
-    ("tls_certificate", "tls_key"),
-    ("tls_key", "tls_certificate"),
-    ("tls_client_ca", "tls_certificate"),
-    ("journal", "store"),
-    ("linger", "store"),
-    ("rack", "store"),
-    ("cache_dir", "store"),
-    ("cache_gib", "cache_dir"),
+/// A setting that has no effect without another setting. Both are named by their clap ids.
+struct Dependency {
+    setting: &'static str,
+    requires: &'static str,
+}
+
+const DEPENDENCIES: [Dependency; 13] = [
+    Dependency { setting: "oauth_issuer", requires: "oauth_keys" },
+    Dependency { setting: "oauth_audience", requires: "oauth_keys" },
+    Dependency { setting: "sasl_oauthbearer_sub_claim_name", requires: "oauth_keys" },
+    Dependency { setting: "ssl_principal_mapping_rules", requires: "tls_client_ca" },
+    Dependency { setting: "allow_everyone_if_no_acl_found", requires: "acls" },
+    Dependency { setting: "tls_certificate", requires: "tls_key" },
+    Dependency { setting: "tls_key", requires: "tls_certificate" },
+    Dependency { setting: "tls_client_ca", requires: "tls_certificate" },
+    Dependency { setting: "journal", requires: "store" },
+    Dependency { setting: "linger", requires: "store" },
+    Dependency { setting: "rack", requires: "store" },
+    Dependency { setting: "cache_dir", requires: "store" },
+    Dependency { setting: "cache_gib", requires: "cache_dir" },
 ];
 
 const MANUAL: &str = "\
@@ -180,8 +186,9 @@ pub struct Settings {
     /// default, a broker advertises its --listen address. For 0.0.0.0, a standalone broker
     /// advertises the local address of each connection. No two brokers may advertise the same
     /// address.
-    #[arg(long, value_name = "HOST:PORT", value_parser = parse_advertised, help_heading = "Network")]
-    advertise: Vec<(String, u16)>,
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_advertised)]
+    #[arg(help_heading = "Network")]
+    advertise: Vec<HostPort>,
 
     /// Broker id that is reported to clients (Kafka's `node.id`). No two live brokers may share one.
     ///
@@ -422,7 +429,8 @@ impl Settings {
         let is_wildcard = bound.host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
         let default =
             || (self.store.is_some() || !is_wildcard).then(|| (bound.host.clone(), bound.port));
-        self.advertise.get(index).cloned().or_else(default)
+        let explicit = self.advertise.get(index).cloned();
+        explicit.map(|HostPort { host, port }| (host, port)).or_else(default)
     }
 
     pub(super) fn certificate_files(&self) -> Option<TlsFilePaths> {
@@ -430,6 +438,14 @@ impl Settings {
         let key = self.tls_key.clone()?;
         Some(TlsFilePaths { certificate, key, client_ca: self.tls_client_ca.clone() })
     }
+}
+
+/// An address without a protocol, such as a value of `--advertise`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct HostPort {
+    /// A hostname, or an IP address without brackets.
+    host: String,
+    port: u16,
 }
 
 /// A value of `--listen`.
@@ -458,7 +474,7 @@ impl FromStr for ListenAddress {
             Some((protocol, address)) => (Some(protocol.parse()?), address),
             None => (None, text),
         };
-        let (host, port) = parse_host_port(address)?;
+        let HostPort { host, port } = parse_host_port(address)?;
         Ok(Self { protocol, host, port })
     }
 }
@@ -491,7 +507,7 @@ impl FromStr for MonitorAddress {
             Some(_) => return Err(AddressError::UnknownScheme),
             None => (false, text),
         };
-        let (host, port) = parse_host_port(address.trim_end_matches('/'))?;
+        let HostPort { host, port } = parse_host_port(address.trim_end_matches('/'))?;
         Ok(Self { has_tls, host, port })
     }
 }
@@ -511,8 +527,8 @@ pub(super) enum AddressError {
     MissingHost(u16),
     #[error("'{0}' is not a port number")]
     InvalidPort(String),
-    #[error("an IPv6 address needs brackets; use [{0}]:{1}")]
-    UnbracketedIpv6(String, u16),
+    #[error("an IPv6 address needs brackets; use [{host}]:{port}")]
+    UnbracketedIpv6 { host: String, port: u16 },
     #[error("clients cannot connect to the wildcard address {0}; use this host's name")]
     Wildcard(String),
     #[error("clients cannot connect to port 0")]
@@ -521,7 +537,7 @@ pub(super) enum AddressError {
     InsecureUrl,
 }
 
-fn parse_host_port(text: &str) -> Result<(String, u16), AddressError> {
+fn parse_host_port(text: &str) -> Result<HostPort, AddressError> {
     if let Some((_, address)) = text.split_once("://") {
         return Err(AddressError::UnexpectedProtocol(address.to_owned()));
     }
@@ -530,19 +546,23 @@ fn parse_host_port(text: &str) -> Result<(String, u16), AddressError> {
     let host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
         Some(host) => host,
         None if host.contains(':') => {
-            return Err(AddressError::UnbracketedIpv6(host.to_owned(), port));
+            return Err(AddressError::UnbracketedIpv6 { host: host.to_owned(), port });
         }
         None => host,
     };
-    if host.is_empty() { Err(AddressError::MissingHost(port)) } else { Ok((host.to_owned(), port)) }
+    if host.is_empty() {
+        Err(AddressError::MissingHost(port))
+    } else {
+        Ok(HostPort { host: host.to_owned(), port })
+    }
 }
 
-fn parse_advertised(text: &str) -> Result<(String, u16), AddressError> {
+fn parse_advertised(text: &str) -> Result<HostPort, AddressError> {
     match parse_host_port(text)? {
-        (host, _) if host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) => {
+        HostPort { host, .. } if host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) => {
             Err(AddressError::Wildcard(host))
         }
-        (_, 0) => Err(AddressError::PortZero),
+        HostPort { port: 0, .. } => Err(AddressError::PortZero),
         address => Ok(address),
     }
 }
@@ -579,6 +599,7 @@ pub(super) fn env_and_file_arguments(
     let config = explicit.get_one::<PathBuf>("config").cloned();
     let config = config.or_else(|| Some(environment.get("config")?.first()?.into()));
     let mut file = config.as_deref().map(read_config_file).transpose()?.unwrap_or_default();
+
     let mut arguments = Vec::new();
     for option in serve_command().get_arguments() {
         let name = option.get_long().unwrap_or_default();
@@ -596,6 +617,8 @@ pub(super) fn env_and_file_arguments(
             }
         }
     }
+
+    // The loop has removed every known setting.
     if let Some(name) = environment.keys().next() {
         return Err(usage_error(format!(
             "unknown setting {} in the environment",
@@ -605,6 +628,7 @@ pub(super) fn env_and_file_arguments(
     if let Some(name) = file.keys().next() {
         return Err(usage_error(format!("unknown setting '{name}' in the configuration file")));
     }
+
     // An empty variable may be a missing template value. Starting on the default directory instead
     // would silently create a separate cluster.
     let has_storage = is_set(explicit, "store")
@@ -643,10 +667,11 @@ pub(super) fn validate(matches: &ArgMatches) -> Result<(), clap::Error> {
     if settings.acls && settings.super_users().is_empty() {
         return Err(usage_error("--acls requires a --super-user, who can manage the ACLs"));
     }
-    for (id, required) in DEPENDENCIES {
-        if is_set(matches, id) && !is_set(matches, required) {
-            let [id, required] = [id, required].map(|id| id.replace('_', "-"));
-            return Err(usage_error(format!("--{id} has no effect without --{required}")));
+    for Dependency { setting, requires } in DEPENDENCIES {
+        if is_set(matches, setting) && !is_set(matches, requires) {
+            let setting = setting.replace('_', "-");
+            let requires = requires.replace('_', "-");
+            return Err(usage_error(format!("--{setting} has no effect without --{requires}")));
         }
     }
     Ok(())
@@ -743,7 +768,8 @@ mod tests {
     #[test]
     fn options_override_environment_which_overrides_file() {
         let mut file = tempfile::NamedTempFile::new().unwrap();
-        let text = "data-dir = 'file'\nnum-partitions = 3\nlisten = ['[::1]:1', '127.0.0.1:2']\nexisting = true";
+        let text = "data-dir = 'file'\nnum-partitions = 3\n\
+                    listen = ['[::1]:1', '127.0.0.1:2']\nexisting = true";
         file.write_all(text.as_bytes()).unwrap();
         let config = format!("--config={}", file.path().display());
         let environment = [
@@ -753,7 +779,7 @@ mod tests {
         ];
         let settings = parse(&[&config, "--max-connections=8"], &environment).unwrap();
         assert_eq!(settings.data_dir, Path::new("file"));
-        assert_eq!(settings.broker_configs.0["num.partitions"], "4");
+        assert_eq!(settings.broker_configs.explicit["num.partitions"], "4");
         assert_eq!(settings.max_connections, 8);
         assert_eq!((settings.listen.len(), settings.existing), (2, true));
     }
@@ -931,8 +957,11 @@ mod tests {
 
     #[test]
     fn address_needs_a_host_and_a_port() {
-        assert_eq!(parse_host_port("[::1]:9092"), Ok(("::1".into(), 9092)));
-        assert_eq!(parse_host_port("broker.example:1"), Ok(("broker.example".into(), 1)));
+        assert_eq!(parse_host_port("[::1]:9092"), Ok(HostPort { host: "::1".into(), port: 9092 }));
+        assert_eq!(
+            parse_host_port("broker.example:1"),
+            Ok(HostPort { host: "broker.example".into(), port: 1 })
+        );
         assert!(["broker", ":1", "a:b"].iter().all(|text| parse_host_port(text).is_err()));
     }
 

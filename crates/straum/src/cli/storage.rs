@@ -24,6 +24,10 @@ use straum_storage::location::{self, LocationError};
 use straum_storage::metrics::StorageMetrics;
 use tokio::runtime::Runtime;
 
+/// The exit code for storage that is unreachable or in use, and for a failed system call.
+const EXIT_RETRIABLE: u8 = 1;
+/// The exit code for a usage error.
+const EXIT_USAGE: u8 = 2;
 /// The exit code for storage that is corrupt, or that cannot be used as it is.
 const EXIT_CORRUPT: u8 = 3;
 /// A running broker writes to its bucket at least once in this time.
@@ -121,8 +125,8 @@ struct Location {
 }
 
 impl Location {
-    fn open(&self, access: Access, runtime: &Runtime) -> Result<(Storage, String), StorageError> {
-        open(&self.location, ("--journal", self.journal.as_deref()), access, runtime)
+    fn open(&self, access: Access, runtime: &Runtime) -> Result<Opened, StorageError> {
+        open(&self.location, "--journal", self.journal.as_deref(), access, runtime)
     }
 }
 
@@ -134,11 +138,11 @@ enum StorageError {
     Urls(#[from] UrlError),
     #[error("memory: exists only within a broker; name a data directory or another URL")]
     Memory,
-    #[error("cannot open {0}: {1}")]
-    Directory(String, io::Error),
-    /// The last field is the option that names this location's journal.
-    #[error("cannot use {}: {}", .0, .1.to_string().replace("--journal", .2))]
-    Location(String, StorageOpenError, &'static str),
+    #[error("cannot open {name}: {error}")]
+    Directory { name: String, error: io::Error },
+    /// `journal_option` is the option that names this location's journal.
+    #[error("cannot use {name}: {}", error.to_string().replace("--journal", journal_option))]
+    Location { name: String, error: StorageOpenError, journal_option: &'static str },
     #[error("cannot use {0}: no cluster data was found there; check the path or URL")]
     Empty(String),
     #[error("cannot {action}: {source}{}", next_step(source))]
@@ -177,6 +181,13 @@ fn next_step(error: &AdminError) -> &'static str {
     }
 }
 
+fn is_retriable(error: &AdminError) -> bool {
+    matches!(
+        error,
+        AdminError::InUse | AdminError::Unstable | AdminError::Storage(OpenError::Io { .. })
+    )
+}
+
 impl StorageError {
     fn admin(action: &str, location: &str) -> impl Fn(AdminError) -> Self {
         move |source| match source {
@@ -190,17 +201,16 @@ impl StorageError {
 
     fn exit_code(&self) -> u8 {
         match self {
-            Self::Directory(_, error) if error.kind() == io::ErrorKind::NotFound => EXIT_CORRUPT,
-            Self::Location(_, error, _) if error.is_unreachable() => 1,
-            Self::Io(_)
-            | Self::Directory(..)
-            | Self::Admin {
-                source:
-                    AdminError::InUse | AdminError::Unstable | AdminError::Storage(OpenError::Io { .. }),
-                ..
-            } => 1,
-            Self::Urls(_) | Self::Memory | Self::Location(_, StorageOpenError::Bucket(_), _) => 2,
-            Self::Location(..) | Self::Empty(_) | Self::Admin { .. } => EXIT_CORRUPT,
+            Self::Directory { error, .. } if error.kind() == io::ErrorKind::NotFound => {
+                EXIT_CORRUPT
+            }
+            Self::Location { error, .. } if error.is_unreachable() => EXIT_RETRIABLE,
+            Self::Io(_) | Self::Directory { .. } => EXIT_RETRIABLE,
+            Self::Admin { source, .. } if is_retriable(source) => EXIT_RETRIABLE,
+            Self::Urls(_)
+            | Self::Memory
+            | Self::Location { error: StorageOpenError::Bucket(_), .. } => EXIT_USAGE,
+            Self::Location { .. } | Self::Empty(_) | Self::Admin { .. } => EXIT_CORRUPT,
         }
     }
 }
@@ -249,7 +259,7 @@ fn run_action(
     let format = &record_format();
     match action {
         Action::Verify { location } | Action::Repair { location, accept_data_loss: false } => {
-            let (storage, location) = &location.open(Access::Read, runtime)?;
+            let Opened { storage, name: location } = &location.open(Access::Read, runtime)?;
             let assessment =
                 with_progress("Verifying", |progress| admin::verify(storage, format, progress));
             let report = assessment
@@ -259,7 +269,7 @@ fn run_action(
             Ok(report.damage.is_empty())
         }
         Action::Repair { location, accept_data_loss: true } => {
-            let (storage, location) = &location.open(Access::Modify, runtime)?;
+            let Opened { storage, name: location } = &location.open(Access::Modify, runtime)?;
             let action = format!("repair {location}");
             let failed = StorageError::admin(&action, location);
             let assessment =
@@ -284,7 +294,7 @@ fn run_action(
             Ok(true)
         }
         Action::Dump { location } => {
-            let (storage, location) = &location.open(Access::Read, runtime)?;
+            let Opened { storage, name: location } = &location.open(Access::Read, runtime)?;
             let mut is_intact = true;
             let dumped = admin::dump(storage, format, &mut |item| {
                 is_intact &= !matches!(item, admin::DumpItem::Damage(_));
@@ -295,10 +305,10 @@ fn run_action(
         }
         Action::Copy { from, to, from_journal, to_journal } => {
             let started_at = Instant::now();
-            let (source, from) =
-                &open(from, ("--from-journal", from_journal.as_deref()), Access::Read, runtime)?;
-            let (destination, to) =
-                &open(to, ("--to-journal", to_journal.as_deref()), Access::Create, runtime)?;
+            let Opened { storage: source, name: from } =
+                &open(from, "--from-journal", from_journal.as_deref(), Access::Read, runtime)?;
+            let Opened { storage: destination, name: to } =
+                &open(to, "--to-journal", to_journal.as_deref(), Access::Create, runtime)?;
             let copy = |progress: Progress<'_>| {
                 admin::copy(source, destination, format, &BROKER_REGISTERS, progress)
             };
@@ -322,21 +332,29 @@ fn is_path(location: &str) -> bool {
     let schemes = ["s3:", "gs:", "az:", "file:", "postgres:", "postgresql:"];
     let is_url = schemes.iter().any(|scheme| location.starts_with(scheme));
     let is_keyword =
-        |word: &str| ["host=", "dbname=", "user="].iter().any(|it| word.starts_with(it));
+        |word: &str| ["host=", "dbname=", "user="].iter().any(|key| word.starts_with(key));
     let is_connection_string = location.split_whitespace().any(is_keyword);
     let user = location.split_once("//").and_then(|(_, rest)| rest.split_once('@'));
     let has_password =
-        location.contains("password=") || user.is_some_and(|(it, _)| it.contains(':'));
+        location.contains("password=") || user.is_some_and(|(user, _)| user.contains(':'));
     !is_url && !is_connection_string && !has_password && !location.contains("://")
 }
 
-/// Opens a location, and returns it with a name that has no password.
+/// A location that has been opened.
+struct Opened {
+    storage: Storage,
+    /// The path, or the URL without its password.
+    name: String,
+}
+
+/// Opens a location. `journal_option` is the option that gave `journal`, for error messages.
 fn open(
     location: &str,
-    (journal_option, journal): (&'static str, Option<&str>),
+    journal_option: &'static str,
+    journal: Option<&str>,
     access: Access,
     runtime: &Runtime,
-) -> Result<(Storage, String), StorageError> {
+) -> Result<Opened, StorageError> {
     if is_memory_url(location) {
         return Err(StorageError::Memory);
     }
@@ -346,24 +364,29 @@ fn open(
         }
         let dir = Path::new(location);
         let name = location.to_owned();
-        location::check_data_dir(dir)
-            .map_err(|error| StorageError::Location(name.clone(), error.into(), journal_option))?;
+        location::check_data_dir(dir).map_err(|error| StorageError::Location {
+            name: name.clone(),
+            error: error.into(),
+            journal_option,
+        })?;
         let storage = match access {
             Access::Read => Storage::read_directory(dir),
             Access::Modify => dir.metadata().and_then(|_| Storage::lock_directory(dir)),
             Access::Create => Storage::lock_directory(dir),
         };
-        return Ok((storage.map_err(|error| StorageError::Directory(name.clone(), error))?, name));
+        return match storage {
+            Ok(storage) => Ok(Opened { storage, name }),
+            Err(error) => Err(StorageError::Directory { name, error }),
+        };
     }
     let urls = StorageUrls::parse(location, journal)?;
     let if_empty = if access == Access::Create { IfEmpty::Create } else { IfEmpty::Fail };
-    match runtime.block_on(ClusterStorage::open(&urls, if_empty, None, &StorageMetrics::default()))
-    {
-        Ok(store) => Ok((Storage::Bucket(Arc::new(AdminBucket(store))), urls.to_string())),
-        Err(StorageOpenError::Location(LocationError::NoCluster)) => {
-            Err(StorageError::Empty(urls.to_string()))
-        }
-        Err(error) => Err(StorageError::Location(urls.to_string(), error, journal_option)),
+    let name = urls.to_string();
+    let metrics = StorageMetrics::default();
+    match runtime.block_on(ClusterStorage::open(&urls, if_empty, None, &metrics)) {
+        Ok(store) => Ok(Opened { storage: Storage::Bucket(Arc::new(AdminBucket(store))), name }),
+        Err(StorageOpenError::Location(LocationError::NoCluster)) => Err(StorageError::Empty(name)),
+        Err(error) => Err(StorageError::Location { name, error, journal_option }),
     }
 }
 

@@ -37,21 +37,21 @@ pub(super) enum UsersFileError {
 /// Imports the users in a file. A cluster does this only once, so that a deleted user stays
 /// deleted.
 pub(super) async fn import(path: &Path, server: &ServerState) -> Result<(), UsersFileError> {
-    if server.broker.read_local(|broker| broker.engine().register(USERS_IMPORTED).is_some()).await?
-    {
+    let is_imported =
+        server.broker.read_local(|broker| broker.engine().register(USERS_IMPORTED).is_some());
+    if is_imported.await? {
         tracing::info!(
             path = %path.display(),
             "ignoring --users because users were already imported; use `straum user` to change them"
         );
         return Ok(());
     }
+
     let mut batch = WriteBatch::from(set_register(USERS_IMPORTED, b""));
     batch.require_version(USERS_IMPORTED, 0);
-    for (user, credential) in read_credentials(path)? {
-        batch.push(&set_register(
-            &credentials::register_name(credential.mechanism, &user),
-            &encode_credential(&credential),
-        ));
+    for UserCredential { user, credential } in read_credentials(path)? {
+        let register = credentials::register_name(credential.mechanism, &user);
+        batch.push(&set_register(&register, &encode_credential(&credential)));
     }
     match server.broker.propose(batch).await {
         Ok(_) => tracing::info!(path = %path.display(), "imported users"),
@@ -61,7 +61,13 @@ pub(super) async fn import(path: &Path, server: &ServerState) -> Result<(), User
     Ok(())
 }
 
-fn read_credentials(path: &Path) -> Result<Vec<(String, ScramCredential)>, UsersFileError> {
+/// A user's credential for one SCRAM mechanism.
+struct UserCredential {
+    user: String,
+    credential: ScramCredential,
+}
+
+fn read_credentials(path: &Path) -> Result<Vec<UserCredential>, UsersFileError> {
     if fs::metadata(path)?.mode() & GROUP_OR_WORLD_WRITABLE != 0 {
         return Err(UsersFileError::InsecureMode);
     }
@@ -73,8 +79,9 @@ fn read_credentials(path: &Path) -> Result<Vec<(String, ScramCredential)>, Users
             .filter(|(name, password)| !name.is_empty() && !password.is_empty())
             .ok_or(UsersFileError::MalformedLine(index + 1))?;
         for scram in ScramMechanism::ALL {
-            let credential = ScramCredential::from_password(scram, password.as_bytes());
-            users.push((name.to_owned(), credential.ok_or(UsersFileError::NoRandomness)?));
+            let credential = ScramCredential::from_password(scram, password.as_bytes())
+                .ok_or(UsersFileError::NoRandomness)?;
+            users.push(UserCredential { user: name.to_owned(), credential });
         }
     }
     Ok(users)

@@ -164,25 +164,29 @@ impl Selection {
 
     /// Returns whether a binding has exactly the values of every option that was passed.
     fn matches(&self, AclBinding { resources, entry }: &AclBinding) -> bool {
-        admits(&self.resources(), |it| it == resources)
-            && admits(&self.principal, |it| *it == entry.principal)
-            && admits(&self.operation, |it| *it == entry.operation)
-            && admits(&self.host, |it| *it == entry.host)
+        admits(&self.resources(), |pattern| pattern == resources)
+            && admits(&self.principal, |principal| *principal == entry.principal)
+            && admits(&self.operation, |operation| *operation == entry.operation)
+            && admits(&self.host, |host| *host == entry.host)
             && self.deny == (entry.permission == Permission::Deny)
             && (!self.prefixed || resources.pattern == PatternType::Prefixed)
     }
 
     /// Like [`matches`](Self::matches), but includes denials, wildcards and covering prefixes.
     fn is_affected_by(&self, AclBinding { resources, entry }: &AclBinding) -> bool {
-        admits(&self.resources(), |it| covers(resources, it))
-            && admits(&self.principal, |it| *it == entry.principal || entry.principal == "User:*")
-            && admits(&self.operation, |it| [*it, Operation::All].contains(&entry.operation))
-            && admits(&self.host, |it| *it == entry.host || entry.host == WILDCARD)
+        admits(&self.resources(), |pattern| covers(resources, pattern))
+            && admits(&self.principal, |principal| {
+                *principal == entry.principal || entry.principal == "User:*"
+            })
+            && admits(&self.operation, |operation| {
+                [*operation, Operation::All].contains(&entry.operation)
+            })
+            && admits(&self.host, |host| *host == entry.host || entry.host == WILDCARD)
             && (!self.deny || entry.permission == Permission::Deny)
             && (!self.prefixed || resources.pattern == PatternType::Prefixed)
     }
 
-    /// Returns the bindings to create. `operations` selects those of a type of resource.
+    /// Returns the bindings to create. `operations` returns the operations for a type of resource.
     fn expand(
         &self,
         operations: impl Fn(ResourceType) -> Vec<Operation>,
@@ -193,13 +197,16 @@ impl Selection {
             return usage("pass --principal");
         } else if all_resources.is_empty() {
             return usage("pass --topic, --group, --transactional-id or --cluster");
-        } else if self.prefixed && all_resources.iter().any(|it| it.name.ends_with(WILDCARD)) {
+        } else if self.prefixed
+            && all_resources.iter().any(|pattern| pattern.name.ends_with(WILDCARD))
+        {
             return usage("a prefix is matched literally, so omit the *");
         } else if self.topic.iter().any(|name| name != WILDCARD && name.contains(WILDCARD)) {
             return usage(
                 "* is a wildcard only by itself; for a prefix, omit it and pass --prefixed",
             );
         }
+
         let permission = if self.deny { Permission::Deny } else { Permission::Allow };
         let hosts = if self.host.is_empty() { &[WILDCARD.to_owned()][..] } else { &self.host };
         let mut bindings = Vec::new();
@@ -212,13 +219,16 @@ impl Selection {
                 );
             }
             for principal in &self.principal {
-                for (host, &operation) in
-                    hosts.iter().flat_map(|host| operations.iter().map(move |it| (host, it)))
-                {
-                    let principal = principal.clone();
-                    let host = host.clone();
-                    let entry = AccessControlEntry { principal, host, operation, permission };
-                    bindings.push(AclBinding { resources: resources.clone(), entry });
+                for host in hosts {
+                    for &operation in &operations {
+                        let entry = AccessControlEntry {
+                            principal: principal.clone(),
+                            host: host.clone(),
+                            operation,
+                            permission,
+                        };
+                        bindings.push(AclBinding { resources: resources.clone(), entry });
+                    }
                 }
             }
         }
@@ -226,8 +236,7 @@ impl Selection {
     }
 }
 
-fn render(bindings: &[AclBinding]) -> (Vec<Value>, Table) {
-    let mut json = Vec::new();
+fn to_table(bindings: &[AclBinding]) -> Table {
     let mut table =
         Table::new(["PRINCIPAL", "PERMISSION", "OPERATION", "RESOURCE", "NAME", "PATTERN", "HOST"]);
     for AclBinding { resources, entry } in bindings {
@@ -240,7 +249,13 @@ fn render(bindings: &[AclBinding]) -> (Vec<Value>, Table) {
             &kafka_name(resources.pattern),
             &entry.host,
         ]);
-        json.push(json!({
+    }
+    table
+}
+
+fn to_json(bindings: &[AclBinding]) -> Vec<Value> {
+    let objects = bindings.iter().map(|AclBinding { resources, entry }| {
+        json!({
             "principal": entry.principal,
             "permission": entry.permission,
             "operation": entry.operation,
@@ -248,9 +263,9 @@ fn render(bindings: &[AclBinding]) -> (Vec<Value>, Table) {
             "resource_name": resources.name,
             "pattern_type": resources.pattern,
             "host": entry.host,
-        }));
-    }
-    (json, table)
+        })
+    });
+    objects.collect()
 }
 
 impl Action for AclAction {
@@ -259,9 +274,8 @@ impl Action for AclAction {
             Self::List(selection) => {
                 let mut bindings = client.list_acls().await?;
                 bindings.retain(|binding| selection.is_affected_by(binding));
-                let (json, table) = render(&bindings);
                 warn_unless_enforced(client, output).await;
-                output.print(&json, &table)
+                output.print(&to_json(&bindings), &to_table(&bindings))
             }
             Self::Create { selection, consumer, producer } => {
                 // Reading and writing imply describing.
@@ -279,8 +293,7 @@ impl Action for AclAction {
                         .warn(&"to join a consumer group, the user also needs --consumer --group");
                 }
                 warn_unless_enforced(client, output).await;
-                let (json, table) = render(&bindings);
-                output.print(&json, &table)
+                output.print(&to_json(&bindings), &to_table(&bindings))
             }
             Self::Delete { selection, confirmation } => {
                 delete(client, output, &selection, confirmation).await
@@ -311,12 +324,13 @@ async fn delete(
             "no ACL binding matches exactly; see `straum acl list`".into(),
         ));
     }
-    let (json, table) = render(&bindings);
+    let table = to_table(&bindings);
     let number = count(bindings.len(), "ACL binding");
     confirmation.ask(&table, &format!("Delete {number}?"))?;
     client.delete_acls(&bindings).await?;
+
     let mut report = Table::default();
     report.row(&[&format!("Deleted {number}:")]);
     report.append(&table);
-    output.print(&json, &report)
+    output.print(&to_json(&bindings), &report)
 }

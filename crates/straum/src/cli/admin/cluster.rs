@@ -6,7 +6,8 @@ use straum_client::Client;
 use straum_client::configs::{ConfigResource, ConfigSource};
 
 use super::output::{Output, Table, comma_separated, count, or_none, or_unknown, size};
-use super::{Action, AdminError, Confirmation, Result, retention, values};
+use super::values::{self, ConfigChange, config_changes};
+use super::{Action, AdminError, Confirmation, Result, retention};
 
 pub(in crate::cli) const EXAMPLES: &str = "
   straum cluster status
@@ -64,32 +65,41 @@ pub enum ConfigAction {
 
 impl Action for ClusterAction {
     async fn run(self, client: &Client, output: &mut Output) -> Result {
-        let (changes, confirmation): (Vec<_>, _) = match self {
-            Self::Status => return status(client, output).await,
+        match self {
+            Self::Status => status(client, output).await,
             Self::Config { change: None, all, broker } => {
-                return show_configs(client, output, broker, all).await;
+                show_configs(client, output, broker, all).await
             }
             Self::Config { broker: Some(_), .. } => {
                 let advice = "configs are changed for all brokers; omit --broker";
-                return Err(AdminError::Usage(advice.into()));
+                Err(AdminError::Usage(advice.into()))
             }
-            Self::Config { change: Some(ConfigAction::Set { configs, confirmation }), .. } => (
-                configs.into_iter().map(|(name, value)| (name, Some(value))).collect(),
-                confirmation,
-            ),
+            Self::Config { change: Some(ConfigAction::Set { configs, confirmation }), .. } => {
+                alter_configs(client, output, &config_changes(configs, Vec::new()), confirmation)
+                    .await
+            }
             Self::Config { change: Some(ConfigAction::Unset { names, confirmation }), .. } => {
-                (names.into_iter().map(|name| (name, None)).collect(), confirmation)
+                alter_configs(client, output, &config_changes(Vec::new(), names), confirmation)
+                    .await
             }
-        };
-        retention::confirm_for_cluster(&changes, confirmation)?;
-        client.alter_configs(ConfigResource::Cluster, &changes).await?;
-        let json = changes.iter().map(|(name, value)| json!({ "name": name, "value": value }));
-        let sentences = changes.iter().map(|(name, value)| match value {
-            Some(value) => format!("Set {name} to {value}."),
-            None => format!("Unset {name}."),
-        });
-        output.report(&json.collect::<Vec<_>>(), sentences)
+        }
     }
+}
+
+async fn alter_configs(
+    client: &Client,
+    output: &Output,
+    changes: &[ConfigChange],
+    confirmation: Confirmation,
+) -> Result {
+    retention::confirm_for_cluster(changes, confirmation)?;
+    client.alter_configs(ConfigResource::Cluster, changes).await?;
+    let json = changes.iter().map(|(name, value)| json!({ "name": name, "value": value }));
+    let sentences = changes.iter().map(|(name, value)| match value {
+        Some(value) => format!("Set {name} to {value}."),
+        None => format!("Unset {name}."),
+    });
+    output.report(&json.collect::<Vec<_>>(), sentences)
 }
 
 async fn show_configs(
@@ -109,7 +119,7 @@ async fn show_configs(
     // others.
     let cluster_wide = client.describe_configs(ConfigResource::Cluster).await?;
     for config in configs.iter_mut().filter(|config| config.source == ConfigSource::Broker) {
-        if cluster_wide.iter().any(|it| it.name == config.name && it.value == config.value) {
+        if cluster_wide.iter().any(|wide| wide.name == config.name && wide.value == config.value) {
             config.source = ConfigSource::Cluster;
         }
     }
@@ -120,15 +130,17 @@ async fn status(client: &Client, output: &mut Output) -> Result {
     let cluster = client.describe_cluster().await?;
     let topics = client.list_topics().await?;
     let placements = || topics.iter().flat_map(|topic| &topic.placements);
-    let log_dirs = join_all(cluster.brokers.iter().map(|it| client.describe_log_dirs(it))).await;
+    let log_dirs =
+        join_all(cluster.brokers.iter().map(|broker| client.describe_log_dirs(broker))).await;
 
     let mut brokers = Vec::new();
     let mut rows = Table::new(["BROKER", "ADDRESS", "RACK", "STATE", "LEADERS", "FREE-DISK"]);
     for (broker, dirs) in cluster.brokers.iter().zip(log_dirs) {
+        // A broker that rejects the request has still responded.
         let is_reachable = dirs.as_ref().err().is_none_or(|error| error.code().is_some());
         let dirs = output.if_permitted(dirs);
         let free = dirs.as_ref().map(|dirs| dirs.iter().map(|dir| size(dir.free_bytes)));
-        let leaders = placements().filter(|it| it.leader == Some(broker.id)).count();
+        let leaders = placements().filter(|placement| placement.leader == Some(broker.id)).count();
         rows.row(&[
             &broker.id,
             &broker.address,
@@ -148,11 +160,12 @@ async fn status(client: &Client, output: &mut Output) -> Result {
     }
 
     let partitions = placements().count();
-    let offline = placements().filter(|it| it.leader.is_none()).count();
-    let under_replicated = placements().filter(|it| it.isr.len() < it.replicas.len()).count();
+    let offline = placements().filter(|placement| placement.leader.is_none()).count();
+    let under_replicated =
+        placements().filter(|placement| placement.isr.len() < placement.replicas.len()).count();
     if offline > 0 {
-        output
-            .fail(AdminError::Failed(format!("{} without a leader", count(offline, "partition"))));
+        let partitions = count(offline, "partition");
+        output.fail(AdminError::Failed(format!("{partitions} without a leader")));
     }
     let mut table = Table::default();
     table.row(&[&"Cluster id", &cluster.id]);

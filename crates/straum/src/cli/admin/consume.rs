@@ -26,7 +26,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::output::Output;
 use super::record_format::RecordFormat;
-use super::{AdminError, Result, values};
+use super::{AdminError, EXIT_FAILED, Result, values};
 use crate::cli::client_options::variable;
 
 /// The size of the buffer for stdout, in bytes.
@@ -34,6 +34,8 @@ const OUTPUT_BUFFER_BYTES: usize = 64 * 1024;
 
 /// How often a consumer outside a group looks for new partitions.
 const METADATA_INTERVAL: Duration = Duration::from_secs(5);
+
+const REMOVED_WARNING: &str = "the group has removed this member, probably because stdout was blocked; other members may repeat its last records";
 
 /// The arguments of `straum topic consume`.
 #[derive(Debug, clap::Args)]
@@ -88,6 +90,14 @@ pub struct ConsumeArgs {
     isolation_level: IsolationLevel,
 }
 
+/// A position that could not be committed because the group had removed this member.
+struct UncommittedPosition {
+    position: i64,
+    /// The group's committed offset at that time. Reading resumes at `position` only if no other
+    /// member has committed another offset since.
+    committed: Option<i64>,
+}
+
 /// The state of a running command.
 struct Session<'a> {
     args: &'a ConsumeArgs,
@@ -106,9 +116,7 @@ struct Session<'a> {
     positions: Offsets,
     /// The group's committed offsets, as far as they are known.
     committed: Offsets,
-    /// The positions that could not be committed because the group had removed this member, each
-    /// with the committed offset at that time. Reading resumes there unless that has changed.
-    uncommitted: BTreeMap<TopicPartition, (i64, Option<i64>)>,
+    uncommitted: BTreeMap<TopicPartition, UncommittedPosition>,
     /// The number of records still to print.
     remaining: u64,
 }
@@ -178,7 +186,7 @@ fn watch_signals(grace: Duration) -> Result<oneshot::Receiver<()>> {
         sender.send(()).ok();
         timeout(grace, select(pin!(interrupt.recv()), pin!(terminate.recv()))).await.ok();
         writeln!(io::stderr(), "error: interrupted before the last offset commit").ok();
-        process::exit(1);
+        process::exit(EXIT_FAILED.into());
     });
     Ok(receiver)
 }
@@ -204,10 +212,13 @@ impl Session<'_> {
                     Err(_) => Ok(()),
                 }
             };
+
             let may_wait = !self.args.until_end || progressed_at.elapsed() < self.client.timeout();
             if let Some(membership) = self.membership.as_ref().filter(|_| !may_wait) {
                 let group = membership.group();
-                self.output.warn(&format!("waiting for other members to reach the end; see `straum group describe {group}`"));
+                self.output.warn(&format!(
+                    "waiting for other members to reach the end; see `straum group describe {group}`"
+                ));
             }
             match step {
                 Err(error) if error.has_code(ResponseError::OffsetOutOfRange) => {
@@ -222,24 +233,29 @@ impl Session<'_> {
         Ok(())
     }
 
+    /// Returns the next offset to read in a partition: after the last record that was printed, or
+    /// else the committed offset, or else the start.
+    fn position(&self, partition: &TopicPartition) -> Option<i64> {
+        let sources = [&self.positions, &self.committed, &self.starts];
+        sources.into_iter().find_map(|offsets| offsets.get(partition)).copied()
+    }
+
     /// Returns whether this consumer, or its group, has read everything before the end offsets.
     fn has_reached_end(&self) -> bool {
-        let position = |partition| {
-            [&self.positions, &self.committed, &self.starts]
-                .into_iter()
-                .find_map(|it| it.get(partition))
-        };
-        let mut ends = self.ends.iter().flatten();
-        self.ends.is_some() && ends.all(|(partition, end)| position(partition) >= Some(end))
+        let Some(ends) = &self.ends else { return false };
+        ends.iter().all(|(partition, end)| self.position(partition) >= Some(*end))
     }
 
     /// Finds out which partitions to read, and returns when to do so again.
     async fn refresh_assignment(&mut self) -> Result<Instant> {
         if !self.commit().await? {
-            self.output.warn(&"the group has removed this member, probably because stdout was blocked; other members may repeat its last records");
+            self.output.warn(&REMOVED_WARNING);
             for (partition, position) in &self.positions {
                 let committed = self.committed.get(partition).copied();
-                self.uncommitted.insert(partition.clone(), (*position, committed));
+                self.uncommitted.insert(
+                    partition.clone(),
+                    UncommittedPosition { position: *position, committed },
+                );
             }
         }
         let Some(membership) = &mut self.membership else {
@@ -267,20 +283,20 @@ impl Session<'_> {
         }
         let added = partitions.iter().filter(|partition| !self.starts.contains_key(partition));
         let added: Vec<_> = added.cloned().collect();
-        self.starts
-            .extend(require_all(self.client.resolve_offsets(&added, OffsetSpec::Earliest).await)?);
+        let starts = self.client.resolve_offsets(&added, OffsetSpec::Earliest).await;
+        self.starts.extend(require_all(starts)?);
         for partition in partitions {
-            if let Some((position, committed)) = self.uncommitted.remove(partition)
+            if let Some(UncommittedPosition { position, committed }) =
+                self.uncommitted.remove(partition)
                 && committed.as_ref() == self.committed.get(partition)
             {
                 self.positions.entry(partition.clone()).or_insert(position);
             }
         }
-        let position = |partition: &TopicPartition| {
-            let sources = [&self.positions, &self.committed, &self.starts];
-            Some((partition.clone(), *sources.into_iter().find_map(|it| it.get(partition))?))
-        };
-        self.positions = partitions.iter().filter_map(position).collect();
+        self.positions = partitions
+            .iter()
+            .filter_map(|partition| Some((partition.clone(), self.position(partition)?)))
+            .collect();
         self.restart_consumer();
         Ok(())
     }
@@ -331,7 +347,8 @@ impl Session<'_> {
                 if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             });
             written.and_then(|()| self.out.flush())?;
-            // The consumer is ahead of what was printed once a partition has reached its end.
+            // Once a partition has reached its end, the consumer fetches ahead of what was printed.
+            // Such a fetch does not start at the position, and must not move the position.
             let position = self.positions.entry(data.partition.clone()).or_default();
             if *position == data.fetch_offset {
                 *position = next_offset?;
@@ -350,7 +367,8 @@ impl Session<'_> {
         let Some(membership) = self.membership.as_ref().filter(|_| !changed.is_empty()) else {
             return Ok(true);
         };
-        self.client.refresh_topic(self.topic).await?; // Commits go by name.
+        // A commit identifies the topic only by name, so check that it has not been recreated.
+        self.client.refresh_topic(self.topic).await?;
         let is_committed = membership.commit(&changed).await?;
         if is_committed {
             self.committed.extend(changed);

@@ -12,8 +12,8 @@ use straum_client::offsets::OffsetSpec;
 use straum_client::{Client, TopicPartition, require_all};
 
 use super::output::{Output, Table, count, or_none, or_unknown, quoted_list};
-use super::retention::ConfigChange;
-use super::{Action, AdminError, Confirmation, Result, values};
+use super::values::{self, ConfigChange, config_changes};
+use super::{Action, AdminError, Confirmation, Result};
 
 pub(in crate::cli) const EXAMPLES: &str = "
   # Find the groups that lag, and the member that is responsible
@@ -122,9 +122,7 @@ impl Action for GroupAction {
             Self::List => list(client, output).await,
             Self::Describe { group } => describe(client, output, &group).await,
             Self::Alter { group, config, delete_config } => {
-                let set = config.into_iter().map(|(name, value)| (name, Some(value)));
-                let reset = delete_config.into_iter().map(|name| (name, None));
-                alter(client, output, &group, &set.chain(reset).collect::<Vec<_>>()).await
+                alter(client, output, &group, &config_changes(config, delete_config)).await
             }
             Self::ResetOffsets(args) => args.run(client, output).await,
             Self::Delete { groups, confirmation } => {
@@ -141,14 +139,16 @@ fn report_unknown_lag(output: &mut Output, group: &Group) {
     }
 }
 
-/// Returns a group's lag as a number and as a cell. A group that has neither assignments nor
-/// offsets has no lag, which is not the same as having read everything.
-fn total_lag(group: &Group) -> (Option<i64>, String) {
-    if group.partitions.is_empty() {
-        (None, or_none(None::<i64>))
-    } else {
-        (group.lag(), or_unknown(group.lag()))
-    }
+/// Returns a group's lag. A group that has neither assignments nor offsets has no lag, which is not
+/// the same as having read everything.
+fn total_lag(group: &Group) -> Option<i64> {
+    group.lag().filter(|_| !group.partitions.is_empty())
+}
+
+/// Formats [`total_lag`] for a table, which tells a group without lag from one whose lag is unknown.
+fn format_total_lag(group: &Group) -> String {
+    let lag = total_lag(group);
+    if group.partitions.is_empty() { or_none(lag) } else { or_unknown(lag) }
 }
 
 async fn list(client: &Client, output: &mut Output) -> Result {
@@ -162,16 +162,23 @@ async fn list(client: &Client, output: &mut Output) -> Result {
     let mut table = Table::new(["GROUP", "TYPE", "STATE", "MEMBERS", "LAG"]);
     for ListedGroup { id, group_type, state } in listed {
         // A group that is not found has another type, or has just been deleted.
-        let group =
-            described.remove(&id).filter(|it| !it.as_ref().is_err_and(ClientError::is_not_found));
+        let group = described
+            .remove(&id)
+            .filter(|group| !group.as_ref().is_err_and(ClientError::is_not_found));
         let group = group.and_then(|group| output.or_fail(group));
         if let Some(group) = &group {
             report_unknown_lag(output, group);
         }
         let members = group.as_ref().map(|group| group.members.len());
-        let (lag, lag_cell) = group.as_ref().map_or((None, or_unknown(None::<i64>)), total_lag);
+        let lag_cell = or_unknown(group.as_ref().map(format_total_lag));
         table.row(&[&id, &group_type, &state, &or_unknown(members), &lag_cell]);
-        json.push(json!({ "group": id, "type": group_type, "state": state, "members": members, "lag": lag }));
+        json.push(json!({
+            "group": id,
+            "type": group_type,
+            "state": state,
+            "members": members,
+            "lag": group.as_ref().and_then(total_lag),
+        }));
     }
     output.print(&json, &table)
 }
@@ -195,12 +202,13 @@ async fn describe(client: &Client, output: &mut Output, id: &str) -> Result {
         group => group?,
     };
     report_unknown_lag(output, group);
+
     let mut table = Table::default();
     table.row(&[&"Group", &group.id]);
     table.row(&[&"Type", &group.group_type]);
     table.row(&[&"State", &group.state]);
     table.row(&[&"Coordinator", &or_unknown(group.coordinator)]);
-    table.row(&[&"Lag", &total_lag(group).1]);
+    table.row(&[&"Lag", &format_total_lag(group)]);
 
     let partition_table =
         if group.is_share() { share_partition_table } else { consumer_partition_table };
@@ -223,12 +231,13 @@ async fn describe(client: &Client, output: &mut Output, id: &str) -> Result {
     }
     let mut json = json!(group);
     json["configs"] = json!(configs);
-    json["lag"] = json!(total_lag(group).0);
+    json["lag"] = json!(total_lag(group));
     output.print(&json, &table)
 }
 
 fn consumer_partition_table(group: &Group) -> Table {
-    let members: HashMap<_, _> = group.members.iter().map(|it| (&it.member_id, it)).collect();
+    let members: HashMap<_, _> =
+        group.members.iter().map(|member| (&member.member_id, member)).collect();
     let mut rows =
         Table::new(["TOPIC", "PARTITION", "COMMITTED", "LOG-END", "LAG", "CLIENT-ID", "HOST"]);
     for entry in &group.partitions {
@@ -307,6 +316,7 @@ impl ResetArgs {
             }
             Err(error) => return Err(error.into()),
         };
+
         let partitions = match &self.topic {
             Some(topic) => client.describe_topic(topic).await?.select_partitions(self.partition)?,
             None => committed.keys().cloned().collect(),
@@ -328,7 +338,12 @@ impl ResetArgs {
         for (key @ TopicPartition { topic, partition }, new) in &offsets {
             let old = committed.get(key);
             table.row(&[topic, partition, &or_none(old), new]);
-            json.push(json!({ "topic": topic, "partition": partition, "old_offset": old, "new_offset": new }));
+            json.push(json!({
+                "topic": topic,
+                "partition": partition,
+                "old_offset": old,
+                "new_offset": new,
+            }));
         }
         if !self.dry_run {
             let question = format!("Reset {} of group {id:?}?", count(offsets.len(), "offset"));
@@ -353,7 +368,8 @@ impl ResetArgs {
         }
         let logs = require_all(client.log_ranges(partitions).await)?;
         let shifted = logs.into_iter().map(|(partition, log)| {
-            let current = committed.get(&partition).map_or(log.start, |it| log.start.max(*it));
+            let current =
+                committed.get(&partition).map_or(log.start, |offset| log.start.max(*offset));
             let shifted = current.saturating_add(self.shift_by.unwrap_or(0));
             (partition, shifted.clamp(log.start, log.end))
         });
@@ -368,9 +384,9 @@ async fn delete(
     confirmation: Confirmation,
 ) -> Result {
     let groups = client.describe_groups(ids).await.into_values().filter_map(|group| {
-        output.or_fail(
-            group.map_err(AdminError::from).and_then(|it| require_empty(&it).map(|()| it.id)),
-        )
+        let group = output.or_fail(group)?;
+        output.or_fail(require_empty(&group))?;
+        Some(group.id)
     });
     let ids: Vec<_> = groups.collect();
     if !ids.is_empty() {

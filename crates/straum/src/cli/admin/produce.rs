@@ -80,7 +80,7 @@ impl ProduceArgs {
         let mut input = BufReader::with_capacity(CHUNK_BYTES, io::stdin().lock());
         let mut line = Vec::new();
         for number in 1_u64.. {
-            // The next read may block, and no record may wait for it.
+            // Without a whole line in the buffer, the next read may block. Send the records first.
             if !input.buffer().contains(&b'\n') {
                 producer.flush().await?;
             }
@@ -89,7 +89,7 @@ impl ProduceArgs {
                 break;
             }
             match self.parse_line(&line) {
-                Ok((key, value)) => producer.push(NewRecord { key, value, headers: &headers }),
+                Ok(record) => producer.push(NewRecord { headers: &headers, ..record }),
                 Err(problem) => {
                     producer.flush().await?;
                     return Err(AdminError::Failed(format!("line {number} {problem}")));
@@ -99,11 +99,11 @@ impl ProduceArgs {
         Ok(())
     }
 
-    /// Returns the key and the value in a line, or what is wrong with it.
+    /// Returns the record in a line, without headers, or what is wrong with the line.
     fn parse_line<'a>(
         &'a self,
         line: &'a [u8],
-    ) -> std::result::Result<KeyAndValue<'a>, &'static str> {
+    ) -> std::result::Result<NewRecord<'a>, &'static str> {
         if line.len() as u64 == MAX_LINE_BYTES {
             return Err("is longer than 100 MiB");
         }
@@ -116,8 +116,7 @@ impl ProduceArgs {
             }
             None => (self.key.as_deref().map(str::as_bytes), line),
         };
-        Ok((key, Some(value).filter(|value| !self.tombstones || !value.is_empty())))
+        let value = Some(value).filter(|value| !self.tombstones || !value.is_empty());
+        Ok(NewRecord { key, value, headers: &[] })
     }
 }
-
-type KeyAndValue<'a> = (Option<&'a [u8]>, Option<&'a [u8]>);

@@ -51,7 +51,8 @@ pub enum QuotaAction {
 #[group(required = true, multiple = true)]
 pub struct EntityArgs {
     /// A user.
-    #[arg(long, value_name = "NAME", conflicts_with = "default_user", value_parser = values::username)]
+    #[arg(long, value_name = "NAME", conflicts_with = "default_user")]
+    #[arg(value_parser = values::username)]
     user: Option<String>,
 
     /// Each user without a quota of their own.
@@ -69,12 +70,14 @@ pub struct EntityArgs {
 
 impl EntityArgs {
     fn into_entity(self) -> QuotaEntity {
-        let parts = [
-            ("user", self.user, self.default_user),
-            ("client-id", self.client_id, self.default_client_id),
-        ];
-        let parts = parts.into_iter().filter(|(_, name, is_default)| name.is_some() || *is_default);
-        parts.map(|(entity_type, name, _)| (entity_type.to_owned(), name)).collect()
+        let mut entity = QuotaEntity::new();
+        if self.user.is_some() || self.default_user {
+            entity.insert("user".to_owned(), self.user);
+        }
+        if self.client_id.is_some() || self.default_client_id {
+            entity.insert("client-id".to_owned(), self.client_id);
+        }
+        entity
     }
 }
 

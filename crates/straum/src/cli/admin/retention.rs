@@ -6,6 +6,7 @@ use straum_client::{Client, error, require_all};
 use straum_engine::system;
 
 use super::output::{Table, count};
+use super::values::ConfigChange;
 use super::{Confirmation, Result};
 
 /// The topic configs that decide when records are deleted.
@@ -15,16 +16,14 @@ pub(super) const RETENTION_CONFIGS: [&str; 3] =
 /// The topic configs that decide how long compaction keeps old values and tombstones.
 const COMPACTION_CONFIGS: [&str; 2] = ["delete.retention.ms", "min.compaction.lag.ms"];
 
-/// The prefixes of the broker configs that are the defaults of those.
+/// The prefixes of the broker configs that are the defaults of the topic configs above.
 const BROKER_PREFIXES: [&str; 3] = ["log.cleaner.", "log.cleanup.", "log.retention."];
-
-/// A config's name and its new value, or `None` to reset it.
-pub(super) type ConfigChange = (String, Option<String>);
 
 /// Asks for confirmation of any change to the cluster's retention. Its effect cannot be worked out,
 /// because ACLs may hide topics.
 pub(super) fn confirm_for_cluster(changes: &[ConfigChange], confirmation: Confirmation) -> Result {
-    let is_retention = |name: &&String| BROKER_PREFIXES.iter().any(|it| name.starts_with(it));
+    let is_retention =
+        |name: &&String| BROKER_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
     let Some(name) = changes.iter().map(|(name, _)| name).find(is_retention) else { return Ok(()) };
     let question = format!("Change {name} for all topics, which may delete records?");
     confirmation.ask(&Table::default(), &question)
@@ -49,7 +48,7 @@ pub(super) async fn confirm_for_topic(
             Err(error) => return Err(error.into()),
         };
         let change =
-            value.as_ref().map_or(format!("Resetting {name}"), |it| format!("{name}={it}"));
+            value.as_ref().map_or(format!("Resetting {name}"), |value| format!("{name}={value}"));
         confirmation.ask(&Table::default(), &format!("{change} {consequence}. Continue?"))?;
     }
     Ok(())

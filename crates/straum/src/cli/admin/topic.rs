@@ -12,8 +12,9 @@ use super::output::{
     Output, Table, comma_separated, count, or_none, or_unknown, quoted_list, size,
 };
 use super::produce::ProduceArgs;
-use super::retention::{self, ConfigChange, RETENTION_CONFIGS};
-use super::{Action, AdminError, Confirmation, Result, values};
+use super::retention::{self, RETENTION_CONFIGS};
+use super::values::{self, ConfigChange, config_changes};
+use super::{Action, AdminError, Confirmation, Result};
 
 pub(in crate::cli) const EXAMPLES: &str = "
   straum topic create fruit --partitions 3 --config retention.ms=1d
@@ -116,9 +117,7 @@ impl Action for TopicAction {
                 create(client, output, topics, if_not_exists).await
             }
             Self::Alter { topic, partitions, config, delete_config, confirmation } => {
-                let set = config.into_iter().map(|(name, value)| (name, Some(value)));
-                let changes: Vec<_> =
-                    set.chain(delete_config.into_iter().map(|it| (it, None))).collect();
+                let changes = config_changes(config, delete_config);
                 alter(client, output, &topic, partitions, &changes, confirmation).await
             }
             Self::Delete { topics, confirmation } => {
@@ -164,7 +163,8 @@ async fn describe(client: &Client, output: &mut Output, name: &str, shows_all: b
     for (index, (placement, (log, bytes))) in states.enumerate() {
         let log = output.or_fail(log);
         let bytes = output.if_permitted(bytes);
-        let (start, end) = log.map(|log| (log.start, log.end)).unzip();
+        let start = log.as_ref().map(|log| log.start);
+        let end = log.map(|log| log.end);
         total_bytes = total_bytes.zip(bytes).map(|(total, bytes)| bytes.saturating_add(total));
         rows.row(&[
             &index,
@@ -200,7 +200,12 @@ async fn describe(client: &Client, output: &mut Output, name: &str, shows_all: b
                 || RETENTION_CONFIGS.contains(&&*config.name)
         })));
     }
-    let json = json!({ "topic": name, "size_bytes": total_bytes, "partitions": entries, "configs": configs });
+    let json = json!({
+        "topic": name,
+        "size_bytes": total_bytes,
+        "partitions": entries,
+        "configs": configs,
+    });
     output.print(&json, &table)
 }
 
@@ -258,7 +263,8 @@ async fn alter(
         Some(value) => format!("Set {config} of topic {name:?} to {value}."),
         None => format!("Reset {config} of topic {name:?} to its default."),
     });
-    let grown = partitions.map(|it| format!("Topic {name:?} now has {}.", count(it, "partition")));
+    let grown =
+        partitions.map(|total| format!("Topic {name:?} now has {}.", count(total, "partition")));
     output.report(&json!({ "topic": name }), sentences.chain(grown))
 }
 

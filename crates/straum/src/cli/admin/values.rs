@@ -4,6 +4,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use straum_client::offsets::OffsetSpec;
 
+/// A config's name and its new value, or `None` to reset the config.
+pub(super) type ConfigChange = (String, Option<String>);
+
 /// The error for an option value of the wrong form.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected {0}")]
@@ -21,11 +24,19 @@ pub(super) fn config(text: &str) -> Result<(String, String), Expected> {
     let (name, value) = assignment(text)?;
     let converted = match name.rsplit('.').next() {
         _ if !value.ends_with(char::is_alphabetic) => None,
-        Some("ms") => humantime::parse_duration(&value).ok().map(|it| it.as_millis().to_string()),
-        Some("bytes") => parse_size::parse_size(&value).ok().map(|it| it.to_string()),
+        Some("ms") => {
+            humantime::parse_duration(&value).ok().map(|duration| duration.as_millis().to_string())
+        }
+        Some("bytes") => parse_size::parse_size(&value).ok().map(|bytes| bytes.to_string()),
         _ => None,
     };
     Ok((name, converted.unwrap_or(value)))
+}
+
+/// Combines the configs to set and the names of the configs to reset.
+pub(super) fn config_changes(set: Vec<(String, String)>, reset: Vec<String>) -> Vec<ConfigChange> {
+    let set = set.into_iter().map(|(name, value)| (name, Some(value)));
+    set.chain(reset.into_iter().map(|name| (name, None))).collect()
 }
 
 /// Parses a username, which may be written as a principal.
@@ -63,7 +74,8 @@ fn parse_time(text: &str) -> Option<SystemTime> {
     let local = humantime::parse_rfc3339_weak(local).ok()?;
     let Some((sign, zone)) = zone.split_at_checked(1) else { return Some(local) };
     let (hours, minutes) = zone.split_once(':')?;
-    let [hours, minutes] = [hours.parse::<u8>().ok()?, minutes.parse().ok()?].map(u64::from);
+    let hours = u64::from(hours.parse::<u8>().ok()?);
+    let minutes = u64::from(minutes.parse::<u8>().ok()?);
     let offset = Duration::from_mins(60 * hours + minutes);
     if sign == "+" { local.checked_sub(offset) } else { local.checked_add(offset) }
 }

@@ -121,8 +121,8 @@ impl<W: Write> Printer<W> {
         writeln!(out, "Missing or corrupt:")?;
         damage.iter().try_for_each(|damage| writeln!(out, "  {damage}"))?;
         writeln!(out, "Lost records:")?;
-        let compacted = report.compactions.iter().map(|it| (it, "what compaction deletes of "));
-        let losses: Vec<_> = losses.iter().map(|it| (it, "")).chain(compacted).collect();
+        let compacted = report.compactions.iter().map(|loss| (loss, "what compaction deletes of "));
+        let losses: Vec<_> = losses.iter().map(|loss| (loss, "")).chain(compacted).collect();
         for ((log, offsets), part) in &losses {
             let partition = log
                 .partition
@@ -193,7 +193,11 @@ impl<W: Write> Printer<W> {
     ) -> io::Result<()> {
         let CopyReport { copied_bytes, size_bytes, time_ms } = report;
         if self.is_json {
-            let object = json!({ "copied_bytes": copied_bytes, "size_bytes": size_bytes, "as_of_ms": time_ms });
+            let object = json!({
+                "copied_bytes": copied_bytes,
+                "size_bytes": size_bytes,
+                "as_of_ms": time_ms,
+            });
             return writeln!(self.out, "{object}");
         }
         let copied = HumanBytes(copied_bytes);
@@ -251,7 +255,13 @@ fn dump_item_json(item: &DumpItem<'_>) -> Value {
         }
         DumpItem::Entry { file, position, time_ms, checksum, previous_checksum } => (
             "entry",
-            json!({ "file": file, "position": position, "time_ms": time_ms, "checksum": checksum, "previous_checksum": previous_checksum }),
+            json!({
+                "file": file,
+                "position": position,
+                "time_ms": time_ms,
+                "checksum": checksum,
+                "previous_checksum": previous_checksum,
+            }),
         ),
         DumpItem::Command { kind, log, name, fields } => {
             let mut object = with_log(json!({ "command": kind, "name": name }), log.as_ref());
