@@ -136,7 +136,8 @@ impl Budget {
         Self { remaining_bytes: max_bytes.into() }
     }
 
-    /// Takes the memory for a group's partitions, given the topic's name and the owner's id of each.
+    /// Takes the memory for a group's partitions, given the topic's name and the owner's id of
+    /// each.
     fn charge<'a>(
         &self,
         group: &str,
@@ -257,7 +258,8 @@ impl Group {
         self.partitions = partitions.collect();
     }
 
-    /// Fills in the lag unless the broker has reported it, and drops the partitions that no longer exist.
+    /// Fills in the lag unless the broker has reported it, and drops the partitions that no longer
+    /// exist.
     fn set_lag(&mut self, logs: &Results<TopicPartition, Range<i64>>) {
         self.partitions.retain_mut(|entry| match logs.get(&entry.partition) {
             Some(Ok(Range { start, end })) => {
@@ -480,7 +482,8 @@ impl Client {
     }
 
     /// Replaces committed offsets of a group, or the start offsets of a share group. A group that
-    /// does not exist is created as a consumer group. Fails with `NON_EMPTY_GROUP` if it has members.
+    /// does not exist is created as a consumer group. Fails with `NON_EMPTY_GROUP` if it has
+    /// members.
     pub async fn reset_offsets(&self, group: &str, offsets: &Offsets) -> Result<()> {
         let Err(error) = self.commit_offsets(group, "", NO_GENERATION, offsets).await else {
             return Ok(());

@@ -72,7 +72,8 @@ impl Client {
                 self.list_offsets(partitions, LATEST, IsolationLevel::ReadCommitted).await
             }
             OffsetSpec::Time(time_ms) => {
-                // The ends are listed first, or a record that is appended in between would be skipped.
+                // The ends are listed first, or a record that is appended in between would be
+                // skipped.
                 let ends = list(LATEST).await;
                 let found = list(time_ms.max(0)).await.into_iter().zip(ends.into_values());
                 let or_end =

@@ -294,7 +294,8 @@ impl Client {
     }
 
     /// Deletes each partition's records before an offset, and returns the new log start offsets.
-    /// The request has no topic id, so each attempt first checks that `topic` has not been recreated.
+    /// The request has no topic id, so each attempt first checks that `topic` has not been
+    /// recreated.
     pub async fn delete_records(
         &self,
         topic: &Topic,

@@ -100,7 +100,8 @@ impl Client {
         let users = self.send_once(&request).await.map(|response| response.results);
         if users.is_ok_and(|users| users.iter().any(|listed| *listed.user == *user.name)) {
             return Err(ClientError::Invalid(format!(
-                "user {} still exists, because its password was set during the deletion. Revoke its Alter permission on the cluster, and delete it again",
+                "user {} still exists, because its password was set during the deletion. Revoke \
+                 its Alter permission on the cluster, and delete it again",
                 user.name
             )));
         }

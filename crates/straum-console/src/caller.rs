@@ -43,8 +43,8 @@ impl Caller {
         &self.connector.user.client
     }
 
-    /// Returns whether ACLs allow an operation. Pages ask first, so that polling for what a user may
-    /// not see does not fill the audit log. The broker that gets a request still authorizes it.
+    /// Returns whether ACLs allow an operation. Pages ask first, so that polling for what a user
+    /// may not see does not fill the audit log. The broker that gets a request still authorizes it.
     pub(super) fn may(&self, operation: Operation, resource: Resource<'_>) -> bool {
         let identity = self.identity().identity();
         self.broker().image().acls().is_authorized(identity, operation, resource)

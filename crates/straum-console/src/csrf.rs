@@ -35,7 +35,8 @@ pub(super) fn check_host(
         return Ok(());
     }
     Err(ConsoleError::forbidden(format!(
-        "Unrecognized host name {host}. Open the console by IP address, serve it over TLS, or start the broker with --advertise set to this name."
+        "Unrecognized host name {host}. Open the console by IP address, serve it over TLS, or \
+         start the broker with --advertise set to this name."
     )))
 }
 

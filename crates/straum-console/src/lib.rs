@@ -258,7 +258,8 @@ impl ConsoleState {
         let user = self.sessions.find(&cookie, &self.broker.image());
         let turn = turns.take(user.as_deref().unwrap_or(&admitted.client.host)).await;
         // A connection that is acting is the last to be evicted. It is marked only once it has its
-        // turn, so that few connections are protected, and never for a client that has yet to sign in.
+        // turn, so that few connections are protected, and never for a client that has yet to sign
+        // in.
         if is_action && (user.is_some() || !admitted.must_sign_in) {
             self.idempotency_keys.claim(headers)?;
             is_acting.set(true);

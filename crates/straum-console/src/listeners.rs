@@ -1,8 +1,8 @@
 //! Console access control, derived from the broker's client listeners.
 //!
 //! A remote client is admitted under the rules of a listener that is bound to the address that it
-//! connected to, and asks for no more protection than the HTTP connection has. A local client may be
-//! admitted under the rules of any listener.
+//! connected to, and asks for no more protection than the HTTP connection has. A local client may
+//! be admitted under the rules of any listener.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -38,8 +38,9 @@ impl ListenerInfo {
         self.addresses.iter().any(|address| !is_loopback(address.ip()))
     }
 
-    /// Returns whether the listener would accept a remote client at this IP address, with or without
-    /// TLS. The console asks for no certificate, and a password must not replace a certificate.
+    /// Returns whether the listener would accept a remote client at this IP address, with or
+    /// without TLS. The console asks for no certificate, and a password must not replace a
+    /// certificate.
     fn admits_remote_client(&self, local_ip: IpAddr, has_tls: bool) -> bool {
         let local_ip = local_ip.to_canonical();
         let covers = |ip: IpAddr| {

@@ -241,9 +241,9 @@ impl Search {
         }
     }
 
-    /// Merges a partition's next matches into the page by timestamp, preserving the order within each
-    /// partition. The matches that do not fit go back into the ranges, to be found again. Returns
-    /// the partitions of those matches.
+    /// Merges a partition's next matches into the page by timestamp, preserving the order within
+    /// each partition. The matches that do not fit go back into the ranges, to be found again.
+    /// Returns the partitions of those matches.
     fn add_matches(&mut self, matches: Vec<MatchedRecord>) -> Vec<i32> {
         let mut index = 0;
         if let Some(first) = matches.first() {
@@ -291,7 +291,8 @@ async fn scan_range_tail(
     let mut end = range.end;
     let mut step = INITIAL_STEP;
     let mut problem = None;
-    // If the first step was too large, it is retried even after the deadline, to guarantee progress.
+    // If the first step was too large, it is retried even after the deadline, to guarantee
+    // progress.
     let is_retrying_first_step = |end, step| end == range.end && step < INITIAL_STEP;
     while matches.len() < PAGE_SIZE
         && end > range.start
@@ -301,7 +302,8 @@ async fn scan_range_tail(
         let scan = reader.read(range.partition, start..end, MatchesToKeep::Last).await?;
         problem = scan.problem.or(problem);
         if scan.next_offset < end && step > 1 {
-            // One read did not cover the step, so it missed the newest records. Retry a smaller step.
+            // One read did not cover the step, so it missed the newest records. Retry a smaller
+            // step.
             step = (scan.next_offset.saturating_sub(start) / 2).clamp(1, step / 2);
             continue;
         }

@@ -79,8 +79,8 @@ impl SessionStore {
     ) -> Result<String> {
         let image = broker.read_barrier().await?;
         let credential_versions = credential_versions(&image, &credentials.user);
-        // A user who is created after this image was taken could authenticate below, but the session
-        // would not record the versions of that user's credentials.
+        // A user who is created after this image was taken could authenticate below, but the
+        // session would not record the versions of that user's credentials.
         let user_exists = image.users().contains(&credentials.user);
         let is_valid = broker.authenticate(client, &credentials.user, &credentials.password).await;
         if !(is_valid && user_exists) {

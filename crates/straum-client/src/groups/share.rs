@@ -118,8 +118,8 @@ impl Client {
         Ok(groups.iter().map(|it| (it.id.to_string(), to_partitions(it, budget))).collect())
     }
 
-    /// Replaces start offsets of a share group, which forgets the partitions' in-flight records, and
-    /// creates the group if necessary. Fails with `NON_EMPTY_GROUP` if it has members.
+    /// Replaces start offsets of a share group, which forgets the partitions' in-flight records,
+    /// and creates the group if necessary. Fails with `NON_EMPTY_GROUP` if it has members.
     pub async fn reset_start_offsets(&self, group: &str, offsets: &Offsets) -> Result<()> {
         let entries = offsets.iter().map(|(partition, offset)| {
             let entry = AlterShareGroupOffsetsRequestPartition::default();

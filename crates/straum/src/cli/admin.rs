@@ -1,5 +1,5 @@
-//! What the admin commands have in common: their options, errors and exit codes. Each command has a module,
-//! and does its work through [`Client`].
+//! What the admin commands have in common: their options, errors and exit codes. Each command has a
+//! module, and does its work through [`Client`].
 
 pub(super) mod acl;
 pub(super) mod cluster;

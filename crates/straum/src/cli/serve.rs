@@ -136,7 +136,8 @@ fn start_and_serve(settings: &Settings, heap_bytes: fn() -> usize) -> Result<(),
     if settings.users.is_some() && !listeners.iter().any(|bound| bound.listener.protocol.has_sasl())
     {
         warn!(
-            "--users is set, but no listener uses SASL; prefix --listen with SASL_SSL:// or SASL_PLAINTEXT://"
+            "--users is set, but no listener uses SASL; prefix --listen with SASL_SSL:// or \
+             SASL_PLAINTEXT://"
         );
     }
     let max_connections = fit_connections_to_memory(settings.max_connections, memory, &listeners);
@@ -541,7 +542,8 @@ fn log_cluster_summary(broker: &Broker, settings: &Settings) {
             option_value,
             cluster_value,
             command = alter_command(config, &option_value),
-            "ignoring an option that differs from the cluster's value; remove it, or run the command to change the cluster's value"
+            "ignoring an option that differs from the cluster's value; remove it, or run the \
+             command to change the cluster's value"
         );
     }
 }

@@ -190,7 +190,8 @@ pub struct Settings {
     #[arg(help_heading = "Network")]
     advertise: Vec<HostPort>,
 
-    /// Broker id that is reported to clients (Kafka's `node.id`). No two live brokers may share one.
+    /// Broker id that is reported to clients (Kafka's `node.id`). No two live brokers may share
+    /// one.
     ///
     /// Defaults to 1 for a standalone broker, and to a hash of the advertised address for a
     /// clustered broker. It is not stored, and may change at a restart.
@@ -330,8 +331,9 @@ pub struct Settings {
 
     /// URL of a schema registry, with which the console decodes Avro, Protobuf and JSON Schema.
     ///
-    /// Without it, the console shows the schema id and the readable text of such records. If the URL
-    /// has a password (`https://USER:PASSWORD@HOST`), set it in the environment or the --config file.
+    /// Without it, the console shows the schema id and the readable text of such records. If the
+    /// URL has a password (`https://USER:PASSWORD@HOST`), set it in the environment or the --config
+    /// file.
     #[arg(long, value_name = "URL", help_heading = "Monitoring")]
     pub(super) schema_registry: Option<SchemaRegistry>,
 

@@ -153,8 +153,8 @@ fn next_step(error: &AdminError) -> &'static str {
     match error {
         AdminError::CorruptSource(_) => {
             ". Run `straum storage verify` on the source to see what is affected. The destination \
-             may now be incomplete. If an earlier copy completed, `straum storage repair` takes the \
-             destination back to that; otherwise delete it"
+             may now be incomplete. If an earlier copy completed, `straum storage repair` takes \
+             the destination back to that; otherwise delete it"
         }
         AdminError::CorruptDestination(_) => {
             ". Copy to an empty location instead, such as a new directory, prefix or ?schema=NAME"

@@ -42,8 +42,8 @@ pub enum AclAction {
         /// Instead of --operation: read, on --topic and --group.
         #[arg(long, conflicts_with_all = ["operation", "deny", "cluster"])]
         consumer: bool,
-        /// Instead of --operation: write, on --topic and --transactional-id. It does not allow creating
-        /// the topic.
+        /// Instead of --operation: write, on --topic and --transactional-id. It does not allow
+        /// creating the topic.
         #[arg(long, conflicts_with_all = ["operation", "deny", "cluster"])]
         producer: bool,
     },
@@ -214,8 +214,8 @@ impl Selection {
             let operations = operations(resources.resource);
             if operations.is_empty() {
                 return usage(
-                    "pass --operation, or --consumer for topics and groups, or --producer for topics \
-                     and transactional ids",
+                    "pass --operation, or --consumer for topics and groups, or --producer for \
+                     topics and transactional ids",
                 );
             }
             for principal in &self.principal {

@@ -35,7 +35,8 @@ const OUTPUT_BUFFER_BYTES: usize = 64 * 1024;
 /// How often a consumer outside a group looks for new partitions.
 const METADATA_INTERVAL: Duration = Duration::from_secs(5);
 
-const REMOVED_WARNING: &str = "the group has removed this member, probably because stdout was blocked; other members may repeat its last records";
+const REMOVED_WARNING: &str = "the group has removed this member, probably because stdout was \
+    blocked; other members may repeat its last records";
 
 /// The arguments of `straum topic consume`.
 #[derive(Debug, clap::Args)]
@@ -160,7 +161,8 @@ impl ConsumeArgs {
 
     fn record_format(&self) -> Result<RecordFormat> {
         if self.schema_registry.as_ref().is_some_and(|url| url.contains('@')) {
-            let advice = "other users can read a command line; set STRAUM_SCHEMA_REGISTRY to a URL with a password";
+            let advice = "other users can read a command line; set STRAUM_SCHEMA_REGISTRY to a URL \
+                with a password";
             return Err(AdminError::Usage(advice.into()));
         }
         let url = self.schema_registry.clone().or_else(|| variable("SCHEMA_REGISTRY"));
@@ -217,7 +219,8 @@ impl Session<'_> {
             if let Some(membership) = self.membership.as_ref().filter(|_| !may_wait) {
                 let group = membership.group();
                 self.output.warn(&format!(
-                    "waiting for other members to reach the end; see `straum group describe {group}`"
+                    "waiting for other members to reach the end; see `straum group describe \
+                     {group}`"
                 ));
             }
             match step {

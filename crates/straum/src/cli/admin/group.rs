@@ -145,7 +145,8 @@ fn total_lag(group: &Group) -> Option<i64> {
     group.lag().filter(|_| !group.partitions.is_empty())
 }
 
-/// Formats [`total_lag`] for a table, which tells a group without lag from one whose lag is unknown.
+/// Formats [`total_lag`] for a table, which tells a group without lag from one whose lag is
+/// unknown.
 fn format_total_lag(group: &Group) -> String {
     let lag = total_lag(group);
     if group.partitions.is_empty() { or_none(lag) } else { or_unknown(lag) }

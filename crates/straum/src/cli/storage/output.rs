@@ -108,7 +108,8 @@ impl<W: Write> Printer<W> {
             }
             None => writeln!(
                 out,
-                "Nothing was changed. Restore a backup, or stop all brokers and run `straum storage repair --accept-data-loss` on the same location"
+                "Nothing was changed. Restore a backup, or stop all brokers and run `straum \
+                 storage repair --accept-data-loss` on the same location"
             ),
         }
     }
@@ -135,7 +136,8 @@ impl<W: Write> Printer<W> {
         for topic in &report.doubtful_deletions {
             writeln!(
                 out,
-                "  topic {topic}: possibly records whose deletion or compaction was rejected because of a lost entry"
+                "  topic {topic}: possibly records whose deletion or compaction was rejected \
+                 because of a lost entry"
             )?;
         }
         if report.may_lack_compacted_records {
@@ -144,13 +146,15 @@ impl<W: Write> Printer<W> {
         if report.may_have_forked {
             writeln!(
                 out,
-                "  if the journal has forked, all that one of its histories acknowledged since; those offsets may hold other records"
+                "  if the journal has forked, all that one of its histories acknowledged since; \
+                 those offsets may hold other records"
             )?;
         }
         if *has_unknown_losses {
             writeln!(
                 out,
-                "  possibly the newest records of any partition; no evidence of them survives, so their offsets may be assigned again"
+                "  possibly the newest records of any partition; no evidence of them survives, so \
+                 their offsets may be assigned again"
             )?;
         } else if losses.is_empty()
             && report.doubtful_deletions.is_empty()
@@ -169,7 +173,8 @@ impl<W: Write> Printer<W> {
             };
             writeln!(
                 out,
-                "  any changes that {entries} made to topics, configs, users, ACLs, start offsets, committed offsets, share groups and transactions"
+                "  any changes that {entries} made to topics, configs, users, ACLs, start offsets, \
+                 committed offsets, share groups and transactions"
             )?;
             writeln!(out, "  any later changes that depended on those")?;
             if report.may_have_forked {
@@ -179,7 +184,8 @@ impl<W: Write> Printer<W> {
         for topic in recovered_topics {
             writeln!(
                 out,
-                "  the name of one topic, and possibly its configs; its records are kept in the topic {topic}"
+                "  the name of one topic, and possibly its configs; its records are kept in the \
+                 topic {topic}"
             )?;
         }
         Ok(())
@@ -226,7 +232,8 @@ impl<W: Write> Printer<W> {
             }
             DumpItem::Entry { file, position, time_ms, checksum, previous_checksum } => writeln!(
                 out,
-                "entry {position} in {file}: time_ms={time_ms} checksum={checksum:08x} previous={previous_checksum:08x}"
+                "entry {position} in {file}: time_ms={time_ms} checksum={checksum:08x} \
+                 previous={previous_checksum:08x}"
             ),
             DumpItem::Command { kind, log, name, fields } => {
                 write!(out, "  {kind}")?;
