@@ -1,4 +1,4 @@
-//! The bounds on durable state: expiry, eviction, the share of the memory budget, and offset commits
+//! The bounds on durable state: expiry, eviction, the allotment of memory, and offset commits
 //! that write nothing.
 
 use std::sync::Arc;
