@@ -193,7 +193,7 @@ pub const APIS: &[ApiSpec] = &[
     api_spec(ApiKey::ShareGroupDescribe, 1..=1, 0, schemas::CONSUMER_GROUP_DESCRIBE, RequiredPermissions::NONE.group(Describe).topic(Describe), |call| call.run_coordinator_read(queues::share_group_describe::handle)),
     api_spec(ApiKey::ShareFetch, 1..=2, 0, schemas::SHARE_FETCH, RequiredPermissions::NONE.group(Read).topic(Read), |call| ready_handler(queues::share_fetch::handle(call))),
     api_spec(ApiKey::ShareAcknowledge, 1..=2, 0, schemas::SHARE_ACKNOWLEDGE, RequiredPermissions::NONE.group(Read).topic(Read), |call| ready_handler(queues::share_fetch::handle(call))),
-    api_spec(ApiKey::DescribeShareGroupOffsets, 0..=1, 0, schemas::DESCRIBE_SHARE_GROUP_OFFSETS, RequiredPermissions::NONE.group(Describe).topic(Describe), |call| ready_handler(queues::describe_share_group_offsets::handle(call))),
+    api_spec(ApiKey::DescribeShareGroupOffsets, 0..=1, 0, schemas::DESCRIBE_SHARE_GROUP_OFFSETS, RequiredPermissions::NONE.group(Describe).topic(Describe), |call| call.run_on_connection_task(queues::describe_share_group_offsets::handle)),
     api_spec(ApiKey::AlterShareGroupOffsets, 0..=0, 0, schemas::ALTER_SHARE_GROUP_OFFSETS, RequiredPermissions::NONE.group(Read).topic(Read), |call| call.run_on_connection_task(queues::alter_share_group_offsets::handle)),
     api_spec(ApiKey::DeleteShareGroupOffsets, 0..=0, 0, schemas::DELETE_SHARE_GROUP_OFFSETS, RequiredPermissions::NONE.group(Delete).topic(Read), |call| call.run_on_connection_task(queues::delete_share_group_offsets::handle)),
 ];

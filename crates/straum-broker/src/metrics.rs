@@ -53,6 +53,10 @@ struct RequestErrorLabels {
     error: ErrorNameLabel,
 }
 
+/// The errors up to this one have a series from the start. Kafka's later errors belong to APIs and
+/// versions that the broker does not serve.
+const LAST_ERROR: ResponseError = ResponseError::ShareSessionLimitReached;
+
 /// The errors of `Produce` and `Fetch` that have a series from the start. There are too many pairs
 /// of an API and an error to export them all.
 const COMMON_ERRORS: [ResponseError; 5] = [
@@ -238,8 +242,7 @@ impl Instruments {
     /// Exports the series whose labels are known in advance. Prometheus cannot see the first
     /// increase of a counter that was absent before.
     fn create_series(&self) {
-        let errors = (-1..).filter_map(ResponseError::try_from_code);
-        for error in errors.take_while(|error| !matches!(error, ResponseError::Unknown(_))) {
+        for error in (-1..=LAST_ERROR.code()).filter_map(ResponseError::try_from_code) {
             _ = self.errors.get_or_create(&[("error", ErrorNameLabel(error.code()))]);
         }
         for request in [ApiKey::Produce, ApiKey::Fetch].map(|key| ApiNameLabel(key as i16)) {

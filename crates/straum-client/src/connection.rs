@@ -95,7 +95,8 @@ fn usable_versions<R: Request>() -> RangeInclusive<i16> {
         Ok(ApiKey::DescribeGroups) => 0..=5,
         Ok(ApiKey::CreateTopics) => 5..=7,
         Ok(ApiKey::SaslHandshake) => 1..=1,
-        Ok(ApiKey::DescribeShareGroupOffsets) => 0..=1, // Needs `send_with`.
+        Ok(ApiKey::DeleteGroups) => 0..=2,
+        Ok(ApiKey::DescribeLogDirs) => 1..=4,
         _ => R::VERSIONS.min..=R::VERSIONS.max,
     }
 }
@@ -163,16 +164,6 @@ impl Connection {
     /// # Errors
     /// Fails if there is no such version, or no valid response in time.
     pub async fn send<R: Request>(&mut self, request: &R) -> Result<R::Response> {
-        self.send_with(request, decode_body).await
-    }
-
-    /// Like [`send`](Self::send), with a decoder for versions that `kafka-protocol` lacks. Their
-    /// requests must be the same as in the newest version that it has.
-    pub(super) async fn send_with<R: Request, T>(
-        &mut self,
-        request: &R,
-        decode: BodyDecoder<T>,
-    ) -> Result<T> {
         let api = || ApiKey::try_from(R::KEY).map_or(R::KEY.to_string(), |key| format!("{key:?}"));
         let supported = self.versions.get(&R::KEY);
         let is_supported = |version: &i16| supported.is_some_and(|range| range.contains(version));
@@ -185,7 +176,8 @@ impl Connection {
         })?;
         let response = self.exchange(&frame).await;
         let body = response.and_then(|frame| self.strip_header::<R>(frame, version));
-        let response = body.and_then(|body| decode(body, version));
+        let response = body
+            .and_then(|mut body| R::Response::decode(&mut body, version).map_err(io::Error::other));
         let hint = std::mem::take(&mut self.hint);
         response.map_err(|error| {
             if error.kind() == io::ErrorKind::FileTooLarge {
@@ -208,7 +200,7 @@ impl Connection {
         let mut frame = BytesMut::new();
         frame.put_i32(0);
         header.encode(&mut frame, R::header_version(version)).map_err(io::Error::other)?;
-        request.encode(&mut frame, version.min(R::VERSIONS.max)).map_err(io::Error::other)?;
+        request.encode(&mut frame, version).map_err(io::Error::other)?;
         let length = i32::try_from(frame.len() - 4).map_err(io::Error::other)?;
         frame[..4].copy_from_slice(&length.to_be_bytes());
         Ok(frame)
@@ -243,14 +235,6 @@ impl Connection {
         }
         Ok(frame)
     }
-}
-
-/// Decodes the body of a response, given its version.
-pub(super) type BodyDecoder<T> = fn(Bytes, i16) -> io::Result<T>;
-
-/// The [`BodyDecoder`] of `kafka-protocol`.
-pub(super) fn decode_body<T: Decodable>(mut body: Bytes, version: i16) -> io::Result<T> {
-    T::decode(&mut body, version).map_err(io::Error::other)
 }
 
 /// Describes a network error in the terms of a user.

@@ -261,24 +261,14 @@ impl Client {
 
     async fn send_on<R: Request>(
         &self,
-        connection: Connection,
-        request: &R,
-    ) -> Result<R::Response> {
-        self.send_on_with(connection, request, connection::decode_body).await
-    }
-
-    /// Like [`send_on`](Self::send_on), with another decoder for the response.
-    async fn send_on_with<R: Request, T>(
-        &self,
         mut connection: Connection,
         request: &R,
-        decode: connection::BodyDecoder<T>,
-    ) -> Result<T> {
+    ) -> Result<R::Response> {
         let throttled_until = self.state().throttled_until;
         if let Some(time) = throttled_until.filter(|time| *time > Instant::now()) {
             sleep_until(time).await;
         }
-        let response = connection.send_with(request, decode).await;
+        let response = connection.send(request).await;
         let mut state = self.state();
         if let Err(ClientError::Unreachable(_)) = response {
             state.forget_broker(connection.address());

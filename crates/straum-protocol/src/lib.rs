@@ -23,6 +23,4 @@ pub mod schema;
 pub mod schemas;
 pub mod scram;
 pub mod secret;
-pub mod share;
-pub mod share_offsets;
 pub mod tls;

@@ -1,18 +1,15 @@
 //! Share groups (KIP-932). A broker that lacks their APIs has none.
 
-use std::io;
-
-use bytes::Bytes;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::alter_share_group_offsets_request::{
     AlterShareGroupOffsetsRequestPartition, AlterShareGroupOffsetsRequestTopic,
 };
 use kafka_protocol::messages::describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup;
+use kafka_protocol::messages::describe_share_group_offsets_response::DescribeShareGroupOffsetsResponseGroup as GroupOffsets;
 use kafka_protocol::messages::share_group_describe_response::DescribedGroup;
 use kafka_protocol::messages::{
     AlterShareGroupOffsetsRequest, DescribeShareGroupOffsetsRequest, ShareGroupDescribeRequest,
 };
-use straum_protocol::share_offsets::{self, GroupOffsets};
 
 use super::{Budget, Group, GroupPartition, Member, Offsets};
 use crate::connection::Endpoint;
@@ -43,17 +40,20 @@ fn to_group(group: &DescribedGroup, budget: &Budget) -> Result<Group> {
 /// Returns the partitions that have a start offset. Where a group starts is decided by its first
 /// fetch, so it has no lag in the others.
 fn to_partitions(group: &GroupOffsets, budget: &Budget) -> Result<Vec<GroupPartition>> {
-    let subject = || Subject::group(&group.id);
+    let subject = || Subject::group(&group.group_id);
     check(group.error_code, None, subject)?;
     let mut partitions = Vec::new();
     for topic in &group.topics {
-        budget.charge(&group.id, topic.partitions.iter().map(|_| (&*topic.name, "")))?;
+        budget.charge(
+            &group.group_id,
+            topic.partitions.iter().map(|_| (topic.topic_name.as_str(), "")),
+        )?;
         for entry in &topic.partitions {
             check(entry.error_code, None, subject)?;
         }
         let started = topic.partitions.iter().filter(|entry| entry.start_offset >= 0);
         partitions.extend(started.map(|entry| GroupPartition {
-            partition: TopicPartition::new(&topic.name, entry.index),
+            partition: TopicPartition::new(&topic.topic_name, entry.partition_index),
             committed_offset: Some(entry.start_offset),
             log_start_offset: None,
             log_end_offset: None,
@@ -63,11 +63,6 @@ fn to_partitions(group: &GroupOffsets, budget: &Budget) -> Result<Vec<GroupParti
     }
     partitions.sort_by(|a, b| a.partition.cmp(&b.partition));
     Ok(partitions)
-}
-
-fn decode_offsets(body: Bytes, version: i16) -> io::Result<Vec<GroupOffsets>> {
-    let groups = share_offsets::decode_response(body, version);
-    groups.ok_or_else(|| io::Error::other("the response is malformed"))
 }
 
 #[expect(clippy::missing_errors_doc, reason = "`Client` documents them")]
@@ -113,9 +108,11 @@ impl Client {
             entry.with_group_id(group_id(id)).with_topics(None)
         });
         let request = DescribeShareGroupOffsetsRequest::default().with_groups(entries.collect());
-        let connection = self.connect_within(coordinator, budget).await?;
-        let groups = self.send_on_with(connection, &request, decode_offsets).await?;
-        Ok(groups.iter().map(|it| (it.id.to_string(), to_partitions(it, budget))).collect())
+        let groups = self.send_within(coordinator, &request, budget).await?.groups;
+        Ok(groups
+            .iter()
+            .map(|group| (group.group_id.to_string(), to_partitions(group, budget)))
+            .collect())
     }
 
     /// Replaces start offsets of a share group, which forgets the partitions' in-flight records,

@@ -90,8 +90,7 @@ async fn send_all_versions<Q: Request<Response: Debug>>(
     let ApiSpec { versions, first_flexible_version, schema, .. } =
         APIS.iter().find(served).unwrap();
     let mut responses = Vec::new();
-    // Versions that `kafka-protocol` cannot encode have tests of their own.
-    for version in versions.clone().filter(|version| *version <= Q::VERSIONS.max) {
+    for version in versions.clone() {
         let mut body = BytesMut::new();
         request(version).encode(&mut body, version).unwrap();
         let check = |body: &[u8]| schema::validate(body, schema, version, *first_flexible_version);

@@ -357,7 +357,7 @@ fn assert_former_coordinator_is_fenced(set_fault: fn(&mut Simulation, u16, bool)
     let stage =
         txn_offset_commit_request(id, ProducerIdAndEpoch::from(&producer), &active, "t", 1_001)
             .with_member_id(zombie.joined.member_id.clone())
-            .with_generation_id(zombie.joined.generation_id);
+            .with_generation_id_or_member_epoch(zombie.joined.generation_id);
     let committed = spawn_request(&simulation, 3, zombie.commit_request(1_000), 8);
     let staged = spawn_request(&simulation, 3, stage, 5);
     let join = spawn_request(&simulation, 3, join_group_request(&joined), 3);

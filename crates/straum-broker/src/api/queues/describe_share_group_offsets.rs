@@ -5,15 +5,18 @@ use std::collections::{BTreeMap, HashSet};
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup as RequestedGroup;
-use kafka_protocol::messages::{DescribeShareGroupOffsetsRequest, GroupId, TopicName};
-use kafka_protocol::protocol::Decodable;
-use straum_protocol::share_offsets::{self, GroupOffsets, PartitionOffsets, TopicOffsets};
+use kafka_protocol::messages::describe_share_group_offsets_response::{
+    DescribeShareGroupOffsetsResponseGroup as GroupOffsets,
+    DescribeShareGroupOffsetsResponsePartition as PartitionOffsets,
+    DescribeShareGroupOffsetsResponseTopic as TopicOffsets,
+};
+use kafka_protocol::messages::{
+    DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse, TopicName,
+};
 
 use crate::api::call::{
-    ApiCall, CloseConnection, GroupReadError, PendingResponse, RequestContext, ResponseFramer,
-    ResponseResult, with_coordinator_timeout,
+    ApiCall, CloseConnection, GroupReadError, RequestContext, with_coordinator_timeout,
 };
-use crate::api::error_codes::ResponseErrors;
 use crate::api::slices::Owning;
 use crate::api::{saturating_i64, to_error_code, to_wire_string};
 use crate::broker::Broker;
@@ -21,7 +24,7 @@ use crate::broker::coordination::CoordinatorContext;
 use crate::groups::lag::retained_offsets;
 
 /// The memory of a partition, in bytes: in the list of those to read, as read, and encoded.
-const PARTITION_BYTES: usize = 256;
+const PARTITION_BYTES: usize = 384;
 
 /// The memory of a topic without its name, in bytes.
 const TOPIC_BYTES: usize = 384;
@@ -29,32 +32,28 @@ const TOPIC_BYTES: usize = 384;
 /// The indexes of partitions, by topic.
 type Partitions = Vec<(TopicName, Vec<i32>)>;
 
-pub(crate) fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection> {
-    // Version 1 is the same as version 0, which is all that the decoder knows.
-    let request = DescribeShareGroupOffsetsRequest::decode(&mut call.body.clone(), 0)
-        .map_err(|error| CloseConnection(format!("cannot decode the request: {error}")))?;
-    let call = call.clone();
+pub(crate) async fn handle(
+    call: ApiCall,
+    request: DescribeShareGroupOffsetsRequest,
+) -> Result<DescribeShareGroupOffsetsResponse, CloseConnection> {
     let mut requested = request.groups;
     let mut seen = HashSet::new();
     requested.retain(|group| seen.insert(group.group_id.clone()));
-    Ok(Box::pin(async move {
-        call.fresh_image().await?;
-        let entry = |group: &RequestedGroup| GroupOffsets {
-            id: group.group_id.0.clone(),
-            ..GroupOffsets::default()
-        };
-        let mut groups: Vec<_> = requested.iter().map(entry).collect();
-        match read_groups(&call, requested, &mut groups).await {
-            Ok(()) => {}
-            Err(GroupReadError::Close(error)) => return Err(error),
-            Err(GroupReadError::Code(error)) => {
-                for group in &mut groups {
-                    group.error_code = error.code();
-                }
+    drop(seen);
+
+    let entry =
+        |group: &RequestedGroup| GroupOffsets::default().with_group_id(group.group_id.clone());
+    let mut groups: Vec<_> = requested.iter().map(entry).collect();
+    match read_groups(&call, requested, &mut groups).await {
+        Ok(()) => {}
+        Err(GroupReadError::Close(error)) => return Err(error),
+        Err(GroupReadError::Code(error)) => {
+            for group in &mut groups {
+                group.error_code = error.code();
             }
         }
-        encode(&call, &groups)
-    }))
+    }
+    Ok(DescribeShareGroupOffsetsResponse::default().with_groups(groups))
 }
 
 /// Fills in `groups`, which has an entry for each requested group.
@@ -78,7 +77,7 @@ async fn read_groups(
     for (position, Owning(selected, _)) in selections.await?.into_iter().enumerate() {
         groups[position].error_code = to_error_code(&selected);
         for (name, indexes) in selected.unwrap_or_default() {
-            topics.push(((position, GroupId(groups[position].id.clone()), name), indexes));
+            topics.push(((position, groups[position].group_id.clone(), name), indexes));
         }
     }
     let read = call.read_each_partition(topics.into_iter(), |broker, context, key, index| {
@@ -87,10 +86,11 @@ async fn read_groups(
     });
     let topics = read.await?;
     let authorizer = call.context.authorizer(&image);
-    for ((position, _, TopicName(name)), partitions) in topics {
+    for ((position, _, name), partitions) in topics {
         let id = authorizer.topic(&name).map(|topic| topic.id).unwrap_or_default();
         let partitions = partitions.into_iter().map(|Owning(partition, _)| partition).collect();
-        groups[position].topics.push(TopicOffsets { name, id, partitions });
+        let topic = TopicOffsets::default().with_topic_name(name).with_topic_id(id);
+        groups[position].topics.push(topic.with_partitions(partitions));
     }
     Ok(())
 }
@@ -130,30 +130,16 @@ fn read_partition(
     group: &str,
     (topic, index): (&str, i32),
 ) -> PartitionOffsets {
-    let unknown = PartitionOffsets { index, start_offset: -1, lag: -1, error_code: 0 };
+    let unknown =
+        PartitionOffsets::default().with_partition_index(index).with_start_offset(-1).with_lag(-1);
     let log = match context.authorizer(broker.image()).log_name(topic, index) {
         Ok(log) => log,
         Err(ResponseError::UnknownTopicOrPartition) => return unknown,
-        Err(error) => return PartitionOffsets { error_code: error.code(), ..unknown },
+        Err(error) => return unknown.with_error_code(error.code()),
     };
     let Some(share) = broker.engine().share_partition(group, log) else { return unknown };
     let retained = retained_offsets(broker.engine(), log);
-    PartitionOffsets {
-        start_offset: saturating_i64(share.start_offset(retained.start)),
-        lag: saturating_i64(share.lag(retained)),
-        ..unknown
-    }
-}
-
-fn encode(call: &ApiCall, groups: &[GroupOffsets]) -> ResponseResult {
-    let mut errors = ResponseErrors::default();
-    for group in groups {
-        errors.insert(group.error_code);
-        for partition in group.topics.iter().flat_map(|topic| &topic.partitions) {
-            errors.insert(partition.error_code);
-        }
-    }
-    let mut out = call.response_framer().write_header(true, 0);
-    share_offsets::encode_response(groups, call.context.version, &mut out);
-    ResponseFramer::finish(out, Vec::new(), errors)
+    unknown
+        .with_start_offset(saturating_i64(share.start_offset(retained.start)))
+        .with_lag(saturating_i64(share.lag(retained)))
 }

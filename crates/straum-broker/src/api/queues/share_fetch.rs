@@ -2,6 +2,7 @@
 //! acquisitions of a request are one write, and the response follows when that is durable. If there
 //! is nothing to acquire, the acknowledgements are written at once and the request then waits.
 
+mod messages;
 pub(crate) mod selection;
 pub(crate) mod sessions;
 pub(crate) mod start_offsets;
@@ -15,7 +16,7 @@ use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt, stream};
 use kafka_protocol::error::ResponseError;
-use kafka_protocol::messages::ApiKey;
+use kafka_protocol::messages::share_fetch_request::AcknowledgementBatch;
 use kafka_protocol::protocol::StrBytes;
 use straum_engine::{
     Command, DeliveryRules, MAX_SHARE_MEMBER_BYTES, Offset, Outcome, ReadBudget, Rejection,
@@ -23,20 +24,15 @@ use straum_engine::{
 };
 use straum_protocol::convert::lossless_cast;
 use straum_protocol::records::Decompressor;
-use straum_protocol::share::{
-    AcknowledgementBatch, FetchLimits, PartitionId, PartitionResponse, ShareRequest, ShareResponse,
-};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use self::messages::{FetchLimits, PartitionId, PartitionResponse, ShareRequest, ShareResponse};
 use self::selection::{
     Allowance, Capacity, Proposed, Selection, Transitions, is_sparse, push_transition,
 };
 use self::sessions::{FINAL_EPOCH, INITIAL_EPOCH, ShareSession};
-use crate::api::call::{
-    ApiCall, CloseConnection, FramePart, PendingResponse, ResponseFramer, ResponseResult,
-};
-use crate::api::error_codes::ResponseErrors;
+use crate::api::call::{ApiCall, CloseConnection, PendingResponse, ResponseResult};
 use crate::api::records::decompression::run_decompression;
 use crate::api::records::fetch::{MAX_FETCH_BYTES, MAX_WAIT, MIN_FETCH_BYTES};
 use crate::api::records::remote_prefetch;
@@ -83,16 +79,14 @@ const READ_MARGIN_BYTES: u64 = 32 * 1024;
 const READ_MARGIN_GROWTH: u64 = 8;
 
 pub(crate) fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection> {
-    let is_fetch = call.key == ApiKey::ShareFetch as i16;
-    let request = ShareRequest::decode(call.body.clone(), call.context.version, is_fetch)
-        .ok_or_else(|| CloseConnection("cannot decode a share group request".into()))?;
+    let request = ShareRequest::decode(call)?;
     let call = call.clone();
     let received_at = Instant::now();
     Ok(Box::pin(async move {
         match begin(&call, &request).await? {
             Ok(session) => Exchange::new(&call, request, session, received_at).respond().await,
             Err(error) => {
-                encode(&call, &ShareResponse { error_code: error.code(), ..Default::default() })
+                ShareResponse { error_code: error.code(), ..Default::default() }.encode(&call)
             }
         }
     }))
@@ -120,19 +114,6 @@ async fn begin(
         .and_then(|()| sessions.begin_request(call, request, image.max_share_sessions())))
 }
 
-fn encode(call: &ApiCall, response: &ShareResponse) -> ResponseResult {
-    let mut errors = ResponseErrors::default();
-    errors.insert(response.error_code);
-    for partition in response.partitions.values() {
-        errors.insert(partition.fetch_error_code);
-        errors.insert(partition.acknowledge_error_code);
-    }
-    let head = call.response_framer().write_header(true, 256);
-    let is_fetch = call.key == ApiKey::ShareFetch as i16;
-    let (head, rest) = response.encode(head, call.context.version, is_fetch);
-    ResponseFramer::finish(head, rest.into_iter().map(FramePart::Bytes).collect(), errors)
-}
-
 fn find_partition<'a>(
     authorizer: &Authorizer<'a>,
     (topic, index): PartitionId,
@@ -148,7 +129,8 @@ fn parse_acknowledgements(
 ) -> Option<Transitions> {
     let mut transitions = Transitions::new();
     let mut end = 0;
-    for AcknowledgementBatch { first_offset, last_offset, types } in batches {
+    for AcknowledgementBatch { first_offset, last_offset, acknowledge_types: types, .. } in batches
+    {
         let first = u64::try_from(*first_offset).ok().filter(|first| *first >= end)?;
         end = u64::try_from(*last_offset).ok().filter(|last| *last >= first)? + 1;
         let step = match types.len() as u64 {
@@ -379,10 +361,11 @@ impl<'a> Exchange<'a> {
         if self.request.epoch == FINAL_EPOCH {
             tokio::spawn(call.server.share_sessions.close(&self.session)).await.ok(); // Outlives the connection.
         }
-        let response = served.and_then(|()| encode(call, &self.response));
+        let is_throttled = self.response.throttle_time_ms != 0;
+        let response = served.and_then(|()| self.response.encode(call));
         if let Some(quota) = &self.quota {
             quota.settle_fetch(self.charged_bytes, &response);
-            if limits.max_records > 0 && self.response.throttle_time_ms == 0 {
+            if limits.max_records > 0 && !is_throttled {
                 self.session.last_charged_bytes.store(self.charged_bytes, Ordering::Relaxed);
             }
         }
@@ -394,7 +377,8 @@ impl<'a> Exchange<'a> {
     async fn prepare(&mut self) -> Result<Arc<MetadataImage>, CloseConnection> {
         let call = self.call;
         let count = self.session.partition_count();
-        let types: usize = self.request.acknowledgements().map(|batch| batch.types.len()).sum();
+        let types: usize =
+            self.request.acknowledgements().map(|batch| batch.acknowledge_types.len()).sum();
         call.reserve(count * PARTITION_BYTES + types * ACKNOWLEDGEMENT_BYTES).await?;
         if call.expect_elements(count + types / 100) {
             tokio::task::yield_now().await;

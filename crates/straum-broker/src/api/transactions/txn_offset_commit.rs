@@ -50,7 +50,7 @@ pub(crate) fn handle(
     let committer = OffsetCommitter {
         member_id: &request.member_id,
         instance_id: request.group_instance_id.as_ref(),
-        generation: request.generation_id,
+        generation: request.generation_id_or_member_epoch,
     };
     let producer = producer_from_wire(request.producer_id, request.producer_epoch);
     let producer = TransactionalProducer { transactional_id, producer, transaction };

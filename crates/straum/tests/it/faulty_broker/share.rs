@@ -1,5 +1,4 @@
-//! Bugs in share groups. They patch frames in place, because `kafka-protocol` lacks the newest
-//! versions of these APIs.
+//! Bugs in share groups. They patch frames in place.
 
 use std::io;
 use std::net::TcpStream;

@@ -105,7 +105,7 @@ pub(crate) fn to_immediate_commit(request: &TxnOffsetCommitRequest) -> OffsetCom
     });
     OffsetCommitRequest::default()
         .with_group_id(request.group_id.clone())
-        .with_generation_id_or_member_epoch(request.generation_id)
+        .with_generation_id_or_member_epoch(request.generation_id_or_member_epoch)
         .with_member_id(request.member_id.clone())
         .with_topics(topics.collect())
 }

@@ -287,7 +287,7 @@ impl Consumer {
         ShareFetchResponse::decode(&mut self.call_v2(request, 20, &fields).await, 1).unwrap()
     }
 
-    /// Sends version 2 of a request, which `kafka-protocol` lacks: version 1 with `fields` inserted
+    /// Sends version 2 of a request, without the broker's codec: version 1 with `fields` inserted
     /// `distance` bytes after the epoch. Returns the response body.
     async fn call_v2<Q: Request>(&mut self, request: &Q, distance: usize, fields: &[u8]) -> Bytes {
         const LENGTH_AND_HEADER_BYTES: usize = 19;

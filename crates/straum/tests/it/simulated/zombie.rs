@@ -118,7 +118,7 @@ impl ZombieMember {
             let producer = ProducerIdAndEpoch::from(&producer);
             let stage = txn_offset_commit_request(&id, producer, &self.group, "t", offset)
                 .with_member_id(self.joined.member_id.clone())
-                .with_generation_id(self.joined.generation_id);
+                .with_generation_id_or_member_epoch(self.joined.generation_id);
             // Ending the transaction now would fence the request that is still in the broker's
             // queue.
             while self.call(&stage, 5).await.is_some_and(|staged| {

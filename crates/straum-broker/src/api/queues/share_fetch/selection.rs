@@ -13,7 +13,8 @@ use straum_engine::{
 use straum_protocol::aborted::AbortedBatchFilter;
 use straum_protocol::batch;
 use straum_protocol::records::{Decompressor, RecordIter};
-use straum_protocol::share::PartitionId;
+
+use super::messages::PartitionId;
 
 /// The maximum number of ranges that one fetch changes in a partition.
 const MAX_RANGES: usize = 2_000;

@@ -12,11 +12,11 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::protocol::StrBytes;
 use straum_engine::{Command, LockSelector, ShareAction, ShareCommand, WriteBatch, partition_log};
 use straum_protocol::convert::lossless_cast;
-use straum_protocol::share::{PartitionId, ShareRequest};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use uuid::Uuid;
 
+use super::messages::{PartitionId, ShareRequest};
 use crate::api::call::ApiCall;
 use crate::background::share_groups::{count_releases, delivery_rules};
 use crate::broker::Broker;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use straum_engine::{LocatedPart, LocatedPayloads, Payload, PayloadsIter, SharedBytes};
-use straum_protocol::{batch, share};
+use straum_protocol::batch;
 
 use super::{FIRST_VERSION_WITH_TOPIC_IDS, PartitionFetchResult, TopicFetchResult};
 use crate::api::call::{FramePart, ResponseFramer, ResponseResult};
@@ -25,6 +25,17 @@ const ABORTED_TRANSACTION_BYTES: usize = 17;
 /// The minimum size of a batch that is shared instead of copied, in bytes. Sharing a smaller one
 /// could keep a much larger buffer alive.
 const MIN_SHARED_BATCH_BYTES: usize = 8 * 1024;
+
+/// Appends the length of a compact array, string or byte string (KIP-482).
+#[inline]
+pub(in crate::api) fn put_compact_length(length: usize, out: &mut BytesMut) {
+    let mut rest = length as u64 + 1;
+    while rest >= 0x80 {
+        out.put_u8(rest.to_le_bytes()[0] | 0x80);
+        rest >>= 7;
+    }
+    out.put_u8(rest.to_le_bytes()[0]);
+}
 
 /// An encoder that builds a response as one buffer, or as several parts around shared batches.
 struct FetchResponseEncoder {
@@ -63,7 +74,7 @@ impl FetchResponseEncoder {
         if self.version < FIRST_FLEXIBLE_VERSION {
             self.out.put_uint(value as u64, width);
         } else {
-            share::put_length(value, &mut self.out);
+            put_compact_length(value, &mut self.out);
         }
     }
 

@@ -1,18 +1,16 @@
 //! Membership in share groups, and their offsets in topic `t`. A share consumer that keeps its
 //! session is in `share_groups/queue.rs`.
 
-use bytes::Buf;
 use kafka_protocol::messages::share_fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::share_group_describe_response::DescribedGroup;
 use kafka_protocol::messages::{
     AlterShareGroupOffsetsResponse, DeleteShareGroupOffsetsResponse, ShareFetchRequest,
     ShareGroupDescribeRequest, ShareGroupHeartbeatResponse,
 };
-use straum_protocol::share_offsets;
 
 use crate::common::{
     Client, alter_share_offsets_request, delete_share_offsets_request,
-    describe_share_offsets_request, encode_frame, group_id, share_heartbeat_request, str_bytes,
+    describe_share_offsets_request, group_id, share_heartbeat_request, str_bytes,
 };
 
 /// A share group's progress in one partition.
@@ -81,12 +79,8 @@ impl Client {
         group: &str,
         partitions: Option<&[i32]>,
     ) -> Vec<ShareOffset> {
-        let mut frame = encode_frame(&describe_share_offsets_request(group, partitions), 0, 1);
-        frame[7] = 1; // The version follows the length and the API key.
-        self.send(&frame).await;
-        let mut response = self.receive().await.unwrap();
-        response.advance(5); // The correlation id and the tagged fields.
-        let group = share_offsets::decode_response(response, 1).unwrap().remove(0);
+        let request = describe_share_offsets_request(group, partitions);
+        let group = self.call(&request, 1).await.groups.remove(0);
         assert_eq!(group.error_code, 0);
         let partitions = group.topics.iter().flat_map(|topic| &topic.partitions);
         partitions

@@ -171,7 +171,8 @@ impl TxnProducer {
             }
         }
         let request = self.offset_commit_request(offset);
-        let request = request.with_generation_id(epoch).with_member_id(str_bytes(member));
+        let request =
+            request.with_generation_id_or_member_epoch(epoch).with_member_id(str_bytes(member));
         let response = client.call(&request, if self.version == 1 { 4 } else { 5 }).await;
         response.topics[0].partitions[0].error_code
     }
