@@ -17,7 +17,7 @@ use super::partitions::PartitionSet;
 use super::work::{BACKGROUND_WORK, PlanError, TOO_MUCH_WORK, WorkBudget};
 use crate::metadata::acls::Resource;
 use crate::metadata::image::MetadataImage;
-use crate::metadata::patterns::{self, Verdict, run_dfa};
+use crate::metadata::patterns::{self, PatternError, Verdict, run_dfa};
 use crate::metadata::topics::Topic;
 
 /// The maximum number of topics of a consumer group. One member may get them all in one response.
@@ -178,7 +178,17 @@ fn matching_topics<'a>(
     budget: &mut WorkBudget,
 ) -> Result<Vec<&'a Topic>, PlanError> {
     budget.spend(2_000 + 30 * pattern.len())?;
-    let nfa = patterns::compile_nfa(pattern, 2 * budget.remaining()).map_err(|_| TOO_MUCH_WORK)?;
+    let nfa = match patterns::compile_nfa(pattern, 2 * budget.remaining()) {
+        Ok(nfa) => nfa,
+        Err(PatternError::TooComplex) => return Err(TOO_MUCH_WORK),
+        // Heartbeats reject such a pattern, so an earlier release has stored it. Failing here would
+        // keep the group's other members from getting partitions.
+        Err(error) => {
+            let reason = error.message();
+            tracing::warn!(reason, "a group member's stored pattern now matches no topic");
+            return Ok(Vec::new());
+        }
+    };
     budget.spend(nfa.memory_usage() / 2)?;
     let transition_cost = patterns::transition_cost(&nfa);
     // The growth of the cache reflects the states that transitions visit, but not the edges.
@@ -200,7 +210,7 @@ fn matching_topics<'a>(
         let byte_work = if budget.fits_inline() { transition_cost } else { 1 };
         budget.spend(LOOKUP_WORK / 2 + topic.name.len() * byte_work / 2)?;
         let charge = || budget.spend(edge_work).ok();
-        match run_dfa(&dfa, &mut cache, &topic.name, charge).ok_or(TOO_MUCH_WORK)? {
+        match run_dfa(&dfa, &mut cache, topic.name.bytes(), charge).ok_or(TOO_MUCH_WORK)? {
             Verdict::Match => matches.push(topic),
             Verdict::NoMatch => {}
             Verdict::DeadPrefix(length) => dead_prefix = topic.name.get(..length),
@@ -253,5 +263,6 @@ mod tests {
         }
         assert_eq!(scan("orders49.*", INLINE_WORK).unwrap().len(), 11);
         assert_eq!(scan(".*49", INLINE_WORK), Err(TOO_MUCH_WORK));
+        assert_eq!(scan(r"\141.*", INLINE_WORK), Ok(Vec::new()), "0.2.0 may have stored it");
     }
 }

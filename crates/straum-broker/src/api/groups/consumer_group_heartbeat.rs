@@ -42,7 +42,7 @@ pub(crate) async fn handle(
         tokio::task::yield_now().await;
         validity = compile_nfa(pattern, usize::MAX)
             .map(drop)
-            .map_err(|reason| (ResponseError::InvalidRegularExpression, reason));
+            .map_err(|error| (ResponseError::InvalidRegularExpression, error.message()));
     }
     let response = call.coordinator_response(request, move |coordinator, request, context| {
         heartbeat(coordinator, request, context, validity)

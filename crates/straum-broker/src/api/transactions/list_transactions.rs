@@ -29,9 +29,6 @@ const STATES: [&str; 8] = [
     "PrepareEpochFence",
 ];
 
-/// The memory to compile and run a pattern, in bytes.
-const PATTERN_BYTES: usize = 4 * 1024 * 1024;
-
 pub(crate) async fn handle(
     call: ApiCall,
     request: ListTransactionsRequest,
@@ -40,7 +37,7 @@ pub(crate) async fn handle(
     call.read_barrier().await?;
     let response = ListTransactionsResponse::default();
     let pattern = request.transactional_id_pattern.as_deref().filter(|pattern| !pattern.is_empty());
-    call.reserve(pattern.map_or(0, |_| PATTERN_BYTES)).await?;
+    call.reserve(pattern.map_or(0, Matcher::memory_bytes)).await?;
     let Ok(mut matcher) = pattern.map(Matcher::new).transpose() else {
         return Ok(response.with_error_code(ResponseError::InvalidRegularExpression.code()));
     };
