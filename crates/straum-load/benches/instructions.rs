@@ -149,14 +149,6 @@ fn mixed_body(number: u32) -> String {
 fn cargo_build(target: &[&str]) -> PathBuf {
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(["build", "--profile", "bench", "--message-format=json"]).args(target);
-    // The build script of `ring` depends on these variables, which `cargo bench` sets for this
-    // process. If they were inherited, each run would compile `ring` and the broker twice.
-    for (name, _) in std::env::vars_os() {
-        let starts_with = |prefix| name.to_string_lossy().starts_with(prefix);
-        if starts_with("CARGO_PKG_") || starts_with("CARGO_MANIFEST_") {
-            cargo.env_remove(&name);
-        }
-    }
     let output = cargo.stderr(Stdio::inherit()).output().unwrap();
     assert!(output.status.success());
     let messages = String::from_utf8(output.stdout).unwrap();

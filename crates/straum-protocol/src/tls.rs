@@ -1,27 +1,24 @@
 //! What all TLS shares: the cryptography provider, and the verification of peers.
 
-pub mod p521;
 pub mod truststore;
 pub mod verifiers;
 
 use std::sync::Arc;
 
-use rustls::crypto::CryptoProvider;
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, Error, InconsistentKeys};
-
-fn ring_provider() -> CryptoProvider {
-    #[expect(deprecated, reason = "`ring` has no post-quantum key exchange")]
-    rustls::crypto::ring::default_provider()
-}
+use x509_parser::oid_registry::OID_PKCS1_RSASSAPSS;
 
 /// Returns the crypto provider for TLS.
 pub fn provider() -> Arc<CryptoProvider> {
-    Arc::new(CryptoProvider {
-        signature_verification_algorithms: p521::all_algorithms(),
-        ..ring_provider()
-    })
+    Arc::new(rustls::crypto::aws_lc_rs::default_provider())
+}
+
+/// Returns the algorithms that verify the signatures of certificates and handshakes.
+fn all_algorithms() -> WebPkiSupportedAlgorithms {
+    provider().signature_verification_algorithms
 }
 
 /// Returns the public key of a certificate. Unlike rustls, this also reads X.509 version 1 and
@@ -34,11 +31,10 @@ fn public_key(certificate: &CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDe
 /// The reason why this process cannot authenticate with a certificate and a key.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// No provider can sign with the key.
+    /// The provider cannot sign with the key.
     #[error(
-        "the key is not supported. If it is an EC key from keytool, add its public part with \
-         `openssl ec -in FILE -out NEW.key`. Otherwise reissue the certificate for an RSA key of \
-         2048, 3072 or 4096 bits (not RSA-PSS), an EC key on P-256, P-384 or P-521, or Ed25519"
+        "the key is not supported. Reissue the certificate for an RSA key of 2048 to 8192 bits \
+         (not RSA-PSS), an EC key on P-256, P-384 or P-521, or Ed25519"
     )]
     UnsupportedKey,
     /// The first certificate is malformed, or belongs to another key.
@@ -54,9 +50,15 @@ pub fn identity(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 ) -> Result<Arc<SingleCertAndKey>, IdentityError> {
-    let on_p521 = p521::load_private_key(&key);
-    let key = ring_provider().key_provider.load_private_key(key).ok().or(on_p521);
-    let pair = CertifiedKey::new(chain, key.ok_or(IdentityError::UnsupportedKey)?);
+    // The provider loads an RSA-PSS key as a plain RSA key, which would then seem mismatched.
+    let certificate = chain.first().and_then(truststore::parse);
+    if certificate
+        .is_some_and(|parsed| parsed.public_key().algorithm.algorithm == OID_PKCS1_RSASSAPSS)
+    {
+        return Err(IdentityError::UnsupportedKey);
+    }
+    let key = provider().key_provider.load_private_key(key);
+    let pair = CertifiedKey::new(chain, key.map_err(|_| IdentityError::UnsupportedKey)?);
     if pair.key.public_key() != Some(public_key(pair.end_entity_cert()?)?) {
         return Err(Error::from(InconsistentKeys::KeyMismatch).into());
     }

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use ring::hmac;
+use aws_lc_rs::hmac;
 use straum_protocol::scram::{ScramCredential, secure_random};
 use straum_protocol::secret::Secret;
 use tokio::sync::Semaphore;

@@ -1,15 +1,14 @@
 //! The public keys of an identity provider (JWK, RFC 7517), and the algorithms for each (RFC 7518).
 
+use aws_lc_rs::signature::{
+    ECDSA_P256_SHA256_FIXED, ECDSA_P384_SHA384_FIXED, ECDSA_P521_SHA512_FIXED, ED25519,
+    RSA_PKCS1_2048_8192_SHA256, RSA_PKCS1_2048_8192_SHA384, RSA_PKCS1_2048_8192_SHA512,
+    RSA_PSS_2048_8192_SHA256, RSA_PSS_2048_8192_SHA384, RSA_PSS_2048_8192_SHA512,
+    RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm,
+};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ring::signature::{
-    ECDSA_P256_SHA256_FIXED, ECDSA_P384_SHA384_FIXED, ED25519, RSA_PKCS1_2048_8192_SHA256,
-    RSA_PKCS1_2048_8192_SHA384, RSA_PKCS1_2048_8192_SHA512, RSA_PSS_2048_8192_SHA256,
-    RSA_PSS_2048_8192_SHA384, RSA_PSS_2048_8192_SHA512, RsaPublicKeyComponents, UnparsedPublicKey,
-    VerificationAlgorithm,
-};
 use serde_json::Value;
-use straum_protocol::tls::p521::verify_es512;
 
 /// A key that signs tokens.
 #[derive(Debug, PartialEq, Eq)]
@@ -87,7 +86,7 @@ impl SigningKey {
             }
             (PublicKey::P256(key), "ES256") => verify(&ECDSA_P256_SHA256_FIXED, key),
             (PublicKey::P384(key), "ES384") => verify(&ECDSA_P384_SHA384_FIXED, key),
-            (PublicKey::P521(key), "ES512") => verify_es512(key, message, signature),
+            (PublicKey::P521(key), "ES512") => verify(&ECDSA_P521_SHA512_FIXED, key),
             (PublicKey::Ed25519(key), "EdDSA") => verify(&ED25519, key),
             _ => false,
         }

@@ -1,8 +1,8 @@
 //! Mutual authentication of brokers with a shared secret from the journal, and the MACs on
 //! subsequent messages. Only the connecting broker sends messages. This module does no I/O.
 
+use aws_lc_rs::hmac;
 use bytes::{Buf, Bytes};
-use ring::hmac;
 use straum_engine::Engine;
 use subtle::ConstantTimeEq;
 use uuid::Uuid;

@@ -13,11 +13,11 @@
 
 use std::collections::BTreeMap;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::{Buf, BufMut, Bytes};
 use kafka_protocol::protocol::StrBytes;
-use ring::digest::{SHA256, digest};
 use straum_protocol::convert::lossless_cast;
 use uuid::Uuid;
 

@@ -51,8 +51,7 @@ impl ServerCertVerifier for AcceptAnyCertificate {
 
 /// Performs the TLS handshake on a connection.
 pub(super) fn handshake(mut stream: TcpStream) -> Result<StreamOwned<ClientConnection, TcpStream>> {
-    #[expect(deprecated, reason = "the benchmark client handles no secrets")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let config = ClientConfig::builder_with_provider(Arc::clone(&provider));
     let config = config.with_safe_default_protocol_versions()?;
     let config = config

@@ -16,9 +16,8 @@ use rustls::{
 };
 use webpki::RawPublicKeyEntity;
 
-use super::p521::all_algorithms;
 use super::truststore::{Truststore, parse};
-use super::{provider, public_key};
+use super::{all_algorithms, provider, public_key};
 
 /// The maximum number of a client's intermediate certificates, as in Java. Each can cost a signature
 /// verification before the client is authenticated.
@@ -47,9 +46,9 @@ pub fn explain_rejection(error: &Error) -> Option<&'static str> {
         }
         CertificateError::UnsupportedSignatureAlgorithmContext { .. }
         | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
-            "it is signed with an unsupported algorithm, such as SHA-1, DSA, Ed448, an RSA-PSS \
-             key, or SHA-512 on P-256 or P-384. Reissue it with `openssl x509 -req -sha256` and an \
-             RSA, EC or Ed25519 CA, or add the certificate itself to the truststore"
+            "it is signed with an unsupported algorithm, such as SHA-1, DSA, Ed448 or an RSA-PSS \
+             key. Reissue it with `openssl x509 -req -sha256` and an RSA, EC or Ed25519 CA, or add \
+             the certificate itself to the truststore"
         }
         CertificateError::Other(OtherError(cause)) => match cause.downcast_ref()? {
             webpki::Error::UnsupportedCertVersion => {
@@ -320,6 +319,8 @@ mod tests {
     fn client_certificate_is_accepted_or_its_rejection_is_explained() {
         for (client, trusted, explanation) in [
             ("p521", "p521-ca", None),
+            ("sha512", "ca", None),
+            ("keytool", "leaf", None),
             ("under-v1-ca", "v1-ca", None),
             ("ca", "ca", None),
             ("leaf", "leaf", None),
@@ -362,6 +363,12 @@ mod tests {
             let now = UnixTime::since_unix_epoch(Duration::from_secs(time_s));
             assert_eq!(truststore(&["v1"]).is_pinned(&load("v1"), now), Err(error));
         }
+    }
+
+    #[test]
+    fn rsa_pss_key_is_reported_as_unsupported() {
+        let outcome = identity(vec![load("rsa-pss")], load("rsa-pss"));
+        assert!(matches!(outcome, Err(IdentityError::UnsupportedKey)));
     }
 
     #[test]

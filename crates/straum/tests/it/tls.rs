@@ -89,8 +89,7 @@ impl CertificateAuthority {
     fn client_config(&self, client_identity: Option<[String; 2]>) -> Arc<ClientConfig> {
         let mut roots = RootCertStore::empty();
         roots.add(self.0.der().clone()).unwrap();
-        #[expect(deprecated, reason = "the broker uses the same provider")]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let config = ClientConfig::builder_with_provider(provider);
         let config =
             config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);

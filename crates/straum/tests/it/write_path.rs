@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use aws_lc_rs::pbkdf2;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
@@ -28,7 +29,6 @@ use kafka_protocol::messages::{
     ProduceRequest, ProduceResponse, ResponseHeader, TransactionalId,
 };
 use kafka_protocol::protocol::{Decodable, Request};
-use ring::pbkdf2;
 use rustix::time::{ClockId, clock_gettime};
 use straum_broker::api::server::ServerState;
 use straum_broker::background::cleaner::retention::RetentionEnforcer;
