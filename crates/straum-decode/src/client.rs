@@ -2,17 +2,21 @@
 
 use std::collections::HashSet;
 use std::fmt::Display;
+use std::sync::Arc;
+use std::thread;
 use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use reqwest::StatusCode;
+use reqwest::header::AUTHORIZATION;
+use reqwest::redirect::Policy;
+use rustls::RootCertStore;
 use serde::Deserialize;
-use straum_protocol::tls::{provider, truststore};
-use ureq::Agent;
-use ureq::http::StatusCode;
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use tokio::runtime::{self, Runtime};
 use url::Url;
 
+use super::http::{HttpError, client_builder, read_body, system_roots};
 use super::{DecodeError, one_line};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -81,7 +85,7 @@ struct Reference {
 }
 
 pub(super) struct Client {
-    agent: Agent,
+    roots: Arc<RootCertStore>,
     /// Has neither credentials nor a trailing slash.
     url: String,
     authorization: Option<String>,
@@ -94,14 +98,13 @@ impl Client {
         if url.path().contains('@') || url.query().is_some() || url.fragment().is_some() {
             return Err(UrlError::Invalid);
         }
-        let config = Agent::config_builder().timeout_global(Some(REQUEST_TIMEOUT));
-        let config = match url.scheme() {
-            "http" => config.max_redirects(0),
-            "https" => config.max_redirects(0).tls_config(tls_config()?),
+        let roots = match url.scheme() {
+            "http" => Arc::new(RootCertStore::empty()),
+            "https" => system_roots().map_err(|error| UrlError::Truststore(error.to_string()))?,
             _ => return Err(UrlError::Invalid),
         };
         Ok(Self {
-            agent: config.http_status_as_error(false).build().new_agent(),
+            roots,
             url: url.origin().ascii_serialization() + url.path().trim_end_matches('/'),
             authorization: basic_authorization(&url),
         })
@@ -111,9 +114,31 @@ impl Client {
         &self.url
     }
 
+    /// Blocks until the lookup is complete. It has a thread and a runtime of its own, because the
+    /// caller may or may not be inside a runtime, and runtimes cannot be nested.
     pub(super) fn fetch(&self, id: u32) -> Result<Sources, DecodeError> {
+        let run = || {
+            let runtime = runtime::Builder::new_current_thread().enable_all().build();
+            let runtime = runtime.map_err(|error| self.unavailable(error))?;
+            let sources = self.fetch_on(&runtime, id);
+            runtime.shutdown_background(); // A DNS query may outlast its request's timeout.
+            sources
+        };
+        thread::scope(|scope| {
+            let lookup = thread::Builder::new().spawn_scoped(scope, run);
+            let lookup = lookup.map_err(|error| self.unavailable(error))?;
+            lookup.join().map_err(|_| self.unavailable("the lookup failed"))?
+        })
+    }
+
+    fn fetch_on(&self, runtime: &Runtime, id: u32) -> Result<Sources, DecodeError> {
+        let http = client_builder(Arc::clone(&self.roots), REQUEST_TIMEOUT)
+            .and_then(|builder| Ok(builder.redirect(Policy::none()).build()?))
+            .map_err(|error| self.unavailable(error))?;
         let mut lookup = Lookup {
             client: self,
+            runtime,
+            http,
             id,
             deadline: Instant::now() + LOOKUP_TIMEOUT,
             remaining_bytes: MAX_SCHEMA_BYTES,
@@ -137,6 +162,8 @@ impl Client {
 /// The requests for one schema id, and the limits that they share.
 struct Lookup<'a> {
     client: &'a Client,
+    runtime: &'a Runtime,
+    http: reqwest::Client,
     id: u32,
     deadline: Instant,
     remaining_bytes: usize,
@@ -171,14 +198,9 @@ impl Lookup<'_> {
     /// Returns `None` if the registry does not have the schema.
     fn get(&mut self, path: &str) -> Result<Option<SchemaResponse>, DecodeError> {
         let client = self.client;
-        let mut request = client.agent.get(format!("{}/{path}", client.url));
-        if let Some(authorization) = &client.authorization {
-            request = request.header("Authorization", authorization);
-        }
-        let mut response = request.call().map_err(|error| self.failed(error))?;
-        let body = response.body_mut().with_config().limit(self.remaining_bytes as u64);
-        let body = body.read_to_vec().map_err(|error| self.failed(error))?;
-        match response.status() {
+        let sent = self.runtime.block_on(self.send(path));
+        let (status, body) = sent.map_err(|error| self.failed(error))?;
+        match status {
             StatusCode::OK => {
                 self.remaining_bytes = self.remaining_bytes.saturating_sub(body.len());
             }
@@ -200,11 +222,20 @@ impl Lookup<'_> {
         }
     }
 
-    fn failed(&self, error: ureq::Error) -> DecodeError {
+    async fn send(&self, path: &str) -> Result<(StatusCode, Vec<u8>), HttpError> {
+        let mut request = self.http.get(format!("{}/{path}", self.client.url));
+        if let Some(authorization) = &self.client.authorization {
+            request = request.header(AUTHORIZATION, authorization);
+        }
+        let response = request.send().await?;
+        Ok((response.status(), read_body(response, self.remaining_bytes).await?))
+    }
+
+    fn failed(&self, error: HttpError) -> DecodeError {
         match error {
-            ureq::Error::BodyExceedsLimit(_) => self.invalid("it is larger than 1 MiB"),
-            ureq::Error::Timeout(_) => self.client.unavailable("the request timed out"),
-            ureq::Error::Io(error) => self.client.unavailable(error),
+            HttpError::TooLarge(_) => self.invalid("it is larger than 1 MiB"),
+            HttpError::TimedOut => self.client.unavailable("the request timed out"),
+            HttpError::Io(reason) => self.client.unavailable(reason),
             error => self.client.unavailable(error),
         }
     }
@@ -212,16 +243,6 @@ impl Lookup<'_> {
     fn invalid(&self, reason: impl Display) -> DecodeError {
         DecodeError::invalid_schema(self.id, reason)
     }
-}
-
-fn tls_config() -> Result<TlsConfig, UrlError> {
-    let roots = truststore::read_certificates(&truststore::system_bundle())
-        .map_err(|error| UrlError::Truststore(error.to_string()))?;
-    let roots: Vec<_> = roots.iter().map(|der| Certificate::from_der(der).to_owned()).collect();
-    Ok(TlsConfig::builder()
-        .root_certs(RootCerts::new_with_certs(&roots))
-        .unversioned_rustls_crypto_provider(provider())
-        .build())
 }
 
 /// Returns the `Authorization` header for the credentials in a URL (RFC 7617).

@@ -9,6 +9,7 @@
 
 mod avro;
 mod client;
+pub mod http;
 mod json;
 mod protobuf;
 #[cfg(test)]

@@ -292,6 +292,13 @@ fn an_outage_costs_one_request_per_retry_interval() {
 }
 
 #[test]
+fn a_registry_can_be_used_and_dropped_inside_a_runtime() {
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let decoded = runtime.block_on(async { FakeRegistry::avro(&json!("int")).decode(&[2]) });
+    assert_eq!(decoded.unwrap(), "1");
+}
+
+#[test]
 fn random_ids_cause_a_bounded_number_of_requests() {
     let registry = FakeRegistry::avro(&json!("int"));
     let now = Instant::now();

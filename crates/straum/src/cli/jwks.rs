@@ -5,19 +5,23 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use reqwest::ClientBuilder;
+use reqwest::redirect::Policy;
 use straum_broker::api::server::ServerState;
 use straum_broker::auth::oauth::{KeySetError, OauthValidator};
 use straum_broker::broker::handle::run_blocking;
-use straum_protocol::tls::provider;
-use straum_protocol::tls::truststore::{self, TruststoreError};
+use straum_decode::http::{HttpError, client_builder, read_body, system_roots};
+use straum_protocol::tls::truststore::TruststoreError;
 use tokio::time::sleep;
 use tracing::{info, warn};
-use ureq::Agent;
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+const MAX_REDIRECTS: usize = 10;
+
+const MAX_KEY_SET_BYTES: usize = 10 << 20;
 
 /// The reason why a key set could not be loaded.
 #[derive(Debug, thiserror::Error)]
@@ -25,7 +29,7 @@ pub(super) enum JwksError {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(transparent)]
-    Http(#[from] ureq::Error),
+    Http(#[from] HttpError),
     #[error(transparent)]
     Truststore(#[from] TruststoreError),
     #[error(transparent)]
@@ -74,24 +78,18 @@ fn is_url(location: &str) -> bool {
 
 /// Installs the keys at `location`, and returns whether they changed.
 async fn load(location: &str, oauth: &OauthValidator) -> Result<bool, JwksError> {
-    let location = location.to_owned();
-    let read =
-        move || if is_url(&location) { download(&location) } else { Ok(fs::read(location)?) };
-    let keys = run_blocking(read).await.map_err(|_| JwksError::ShuttingDown)??;
+    let keys = if is_url(location) {
+        let roots = run_blocking(system_roots).await.map_err(|_| JwksError::ShuttingDown)??;
+        download(client_builder(roots, REQUEST_TIMEOUT)?, location).await?
+    } else {
+        let path = location.to_owned();
+        run_blocking(move || fs::read(path)).await.map_err(|_| JwksError::ShuttingDown)??
+    };
     Ok(oauth.set_keys(&keys)?)
 }
 
-fn download(url: &str) -> Result<Vec<u8>, JwksError> {
-    let roots = truststore::read_certificates(&truststore::system_bundle())?;
-    let roots: Vec<_> = roots.iter().map(|der| Certificate::from_der(der).to_owned()).collect();
-    let tls = TlsConfig::builder()
-        .root_certs(RootCerts::new_with_certs(&roots))
-        .unversioned_rustls_crypto_provider(provider())
-        .build();
-    let config = Agent::config_builder()
-        .https_only(true)
-        .timeout_global(Some(REQUEST_TIMEOUT))
-        .tls_config(tls)
-        .build();
-    Ok(config.new_agent().get(url).call()?.body_mut().read_to_vec()?)
+async fn download(client: ClientBuilder, url: &str) -> Result<Vec<u8>, HttpError> {
+    let client = client.https_only(true).redirect(Policy::limited(MAX_REDIRECTS)).build()?;
+    let response = client.get(url).send().await?.error_for_status()?;
+    read_body(response, MAX_KEY_SET_BYTES).await
 }
