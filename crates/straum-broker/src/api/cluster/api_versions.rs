@@ -66,7 +66,7 @@ fn is_valid_software(text: &str) -> bool {
 fn supported_apis_response(error_code: i16) -> ApiVersionsResponse {
     let version_range = |api: &ApiSpec| {
         let version = ApiVersion::default().with_api_key(api.key as i16);
-        version.with_min_version(api.min_advertised_version).with_max_version(*api.versions.end())
+        version.with_min_version(api.min_advertised_version()).with_max_version(*api.versions.end())
     };
     let api_keys = APIS.iter().map(version_range).collect();
     ApiVersionsResponse::default().with_error_code(error_code).with_api_keys(api_keys)

@@ -26,8 +26,9 @@ use crate::api::call::{ApiCall, CloseConnection, PendingResponse, RequestContext
 use crate::api::records::redirect::MovedPartitions;
 use crate::api::records::remote_prefetch;
 use crate::api::records::transactional_read::TransactionalReadPlan;
+use crate::api::table::DEFAULT_ELEMENT_BYTES;
 use crate::api::throttle::{self, Quota};
-use crate::api::{ELEMENT_BYTES, READ_COMMITTED, saturating_i64};
+use crate::api::{READ_COMMITTED, saturating_i64};
 use crate::auth::authorizer::Authorizer;
 use crate::background::cleaner::compaction::checkpoint::trailing_gap_end;
 use crate::broker::Broker;
@@ -143,7 +144,7 @@ pub(crate) fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection>
 
 async fn respond(call: ApiCall, mut request: FetchRequest, deadline: Instant) -> ResponseResult {
     let size = call.server.fetch_sessions.size(&request);
-    call.reserve(size.elements * ELEMENT_BYTES + size.bytes).await?;
+    call.reserve(size.elements * DEFAULT_ELEMENT_BYTES + size.bytes).await?;
     if call.expect_elements(size.elements) {
         tokio::task::yield_now().await;
     }

@@ -97,7 +97,7 @@ impl fmt::Display for Case {
 /// Returns a case for every version of an API, shape, and target that the shape can apply to.
 pub(super) fn cases(api: &'static ApiSpec) -> Vec<Case> {
     let mut cases = Vec::new();
-    for version in api.min_advertised_version..=*api.versions.end() {
+    for version in api.min_advertised_version()..=*api.versions.end() {
         let max_bytes = 4_096;
         let max_elements = MAX_ELEMENTS;
         let plain =

@@ -9,6 +9,7 @@ use straum_protocol::schemas::PRODUCE;
 
 use crate::api::call::{ApiCall, CloseConnection, PendingResponse, ResponseFramer, ready_response};
 use crate::api::error_codes::ResponseErrors;
+use crate::api::table::NEVER_FLEXIBLE;
 
 /// The memory for the response to one partition, in bytes.
 const PARTITION_BYTES: usize = 48;
@@ -33,9 +34,10 @@ impl<'a> FieldReader<'a> {
 
 pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection> {
     let version = call.context.version;
-    let shape = schema::validate(&call.body, PRODUCE, version, i16::MAX).map_err(|error| {
-        CloseConnection(format!("malformed Produce v{version} request: {error}"))
-    })?;
+    let shape =
+        schema::validate(&call.body, PRODUCE, version, NEVER_FLEXIBLE).map_err(|error| {
+            CloseConnection(format!("malformed Produce v{version} request: {error}"))
+        })?;
     call.reserve(shape.elements * PARTITION_BYTES).await?;
     let mut reader = FieldReader(&call.body);
     let has_response = reader.read_bytes(2) != [0, 0]; // acks
