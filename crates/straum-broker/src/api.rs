@@ -178,7 +178,7 @@ async fn start_request(
             client: Arc::clone(&session.client),
             permissions: api.map_or(&RequiredPermissions::NONE, |api| &api.permissions),
             user_id: session.scram_user_id(),
-            producer_history: Arc::clone(&session.producer_history),
+            connection_state: Arc::clone(&session.connection_state),
             scope: Arc::clone(scope),
         },
         body: frame.slice(header.size_bytes..),

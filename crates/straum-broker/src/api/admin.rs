@@ -69,7 +69,7 @@ impl<'a> AdminOperation<'a> {
         let deadline = Instant::now() + Duration::from_millis(timeout_ms.into());
         let started_at = Instant::now();
         let image = call.read_barrier().await?;
-        let has_left = call.context.producer_history.disconnected.initialized();
+        let has_left = call.context.connection_state.disconnected.initialized();
         if Instant::now() > if has_left { started_at + ABANDONED_TIMEOUT } else { deadline } {
             return Err(CloseConnection("the request timed out waiting for the journal".into()));
         }
@@ -150,7 +150,7 @@ impl<'a> AdminOperation<'a> {
                 // The operation keeps its first image while it retries.
                 Err(WriteError::Conflict)
                     if Instant::now() < retry_deadline
-                        && !self.call.context.producer_history.disconnected.initialized()
+                        && !self.call.context.connection_state.disconnected.initialized()
                         && self.call.server.limits.memory.check_may_wait().is_ok() =>
                 {
                     image = broker.image();

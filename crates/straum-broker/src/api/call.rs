@@ -20,7 +20,7 @@ use crate::api::error_codes::{ResponseBody, ResponseErrors};
 use crate::api::groups::offset_slices::{OffsetsRequest, write_in_slices};
 use crate::api::in_flight::MAX_SMALL_ELEMENTS;
 use crate::api::server::ServerState;
-use crate::api::session::ProducerHistory;
+use crate::api::session::ConnectionState;
 use crate::api::slices::Weighed;
 use crate::audit::AuditedChange;
 use crate::auth::authorizer::{Authorizer, RequiredPermissions};
@@ -53,8 +53,8 @@ pub struct RequestContext {
     pub user_id: Option<u64>,
     /// The permissions that this API requires.
     pub permissions: &'static RequiredPermissions,
-    /// The producer history of the connection.
-    pub producer_history: Arc<ProducerHistory>,
+    /// The state that the requests of this connection share.
+    pub connection_state: Arc<ConnectionState>,
     /// The request in progress.
     pub scope: Arc<RequestScope>,
 }

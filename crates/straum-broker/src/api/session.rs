@@ -1,5 +1,5 @@
-//! Per-connection state: the client's identity, authentication state and producer history. Does no
-//! I/O on the socket.
+//! Per-connection state: the client's identity, its authentication, and what its requests share.
+//! Does no I/O on the socket.
 
 use std::fmt::Display;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -25,19 +25,29 @@ use crate::limits::memory::{Account, SessionMemory};
 use crate::limits::rate_meters::Mute;
 use crate::metadata::clients::Client;
 
-/// The producer activity seen on a connection, tracked so that a delayed or rejected request cannot
-/// reorder a producer's writes, the leaders that its client knows, whether it is throttled, and its
-/// share sessions.
+/// The part of a [`Session`] that its requests share. A request or a queued job keeps this state
+/// alive after the connection has closed.
 #[derive(Debug, Default)]
-pub struct ProducerHistory {
+pub struct ConnectionState {
+    pub(crate) producer_history: ProducerHistory,
+    /// The partition leaders that the client knows.
+    pub(super) redirector: Redirector,
+    /// The time until which a quota keeps the connection from being read.
+    pub(crate) mute: Mute,
+    /// The share sessions that end with this connection.
+    pub(super) share_sessions: ShareConnection,
+    /// Set when no more requests are read. The client may have retried its pending requests on
+    /// another connection.
+    pub(crate) disconnected: SetOnce<()>,
+}
+
+/// The producer activity seen on a connection. It keeps a delayed or rejected request from
+/// reordering a producer's writes.
+#[derive(Debug, Default)]
+pub(crate) struct ProducerHistory {
     pub(super) transactions: ConnectionTransactions,
     pub(super) batches: UnresolvedBatches,
-    pub(super) redirector: Redirector,
-    pub(crate) mute: Mute,
-    pub(crate) shares: ShareConnection,
-    /// Set when no more requests are read. The client may have retried the pending ones elsewhere.
-    pub(crate) disconnected: SetOnce<()>,
-    /// Kept here, because a queued job can keep the history after its connection has closed.
+    /// The history owns its reservation, because the history can outlive its connection.
     memory: Mutex<Option<SessionMemory>>,
 }
 
@@ -55,8 +65,8 @@ impl ProducerHistory {
 pub struct Session {
     /// The client's principal, host and listener.
     pub client: Arc<Client>,
-    /// The producer history of the connection.
-    pub producer_history: Arc<ProducerHistory>,
+    /// The state that the requests of this connection share.
+    pub connection_state: Arc<ConnectionState>,
     /// The connection's id.
     pub connection: ConnectionId,
     /// When the connection last had no more to read, and then received a request. The requests since
@@ -84,7 +94,7 @@ impl Session {
     pub fn new(client: Client) -> Self {
         Self {
             client: Arc::new(client),
-            producer_history: Arc::default(),
+            connection_state: Arc::default(),
             connection: ConnectionId::generate(),
             busy_since: Instant::now(),
             peer: None,

@@ -73,7 +73,7 @@ impl<'a> Quota<'a> {
         }
         // The console's connections last for one call, and no limit counts those that linger.
         if self.call.context.client.listener != CONSOLE_LISTENER {
-            self.call.context.producer_history.mute.extend(time);
+            self.call.context.connection_state.mute.extend(time);
         }
         self.record_throttle(time);
         to_millis(time)
@@ -91,7 +91,7 @@ impl<'a> Quota<'a> {
     /// client instead, and fails with the `throttle_time_ms` of its empty response.
     pub(super) fn admit_fetch(&self, estimated_bytes: u64) -> Result<(), i32> {
         // A pipelined request that was read before the connection was muted gets no second turn.
-        if let Some(until) = self.call.context.producer_history.mute.until() {
+        if let Some(until) = self.call.context.connection_state.mute.until() {
             return Err(to_millis(until - Instant::now()));
         }
         let meters = &self.call.server.limits.rate_meters;

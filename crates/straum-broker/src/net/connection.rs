@@ -170,7 +170,7 @@ pub async fn serve(
             () = queue.closed() => (Ok(()), false),
         };
         drop(queue);
-        session.producer_history.disconnected.set(()).ok();
+        session.connection_state.disconnected.set(()).ok();
         let stops_at_once = match &read {
             // TLS has failed, and may hold ten times its usual memory.
             Err(ConnectionError::Io(error)) => error.kind() == io::ErrorKind::InvalidData,
@@ -351,7 +351,7 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
         let Some(request) = dispatched else { return Ok(false) };
         let api_key = request.scope.api_key;
         if api_key != ApiKey::Fetch as i16 {
-            self.history_bytes = session.producer_history.charge(self.account);
+            self.history_bytes = session.connection_state.producer_history.charge(self.account);
         }
         let (completed, barrier) =
             api::affects_later_produce(api_key).then(oneshot::channel).unzip();
@@ -414,7 +414,7 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
             self.was_delayed = false;
         }
         // Checked after the first bytes arrive: a response can mute a connection that is idle.
-        let mute = &session.producer_history.mute;
+        let mute = &session.connection_state.mute;
         if mute.until().is_some() {
             let _blocked = self.allow_eviction_while_idle();
             Box::pin(mute.wait()).await;

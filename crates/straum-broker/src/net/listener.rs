@@ -210,14 +210,14 @@ async fn serve_connection(
     if must_be_broker && let Some(sasl) = &mut session.sasl {
         sasl.deadline = Instant::now() + BROKER_AUTHENTICATION_TIMEOUT;
     }
-    let history = Arc::clone(&session.producer_history);
+    let connection = Arc::clone(&session.connection_state);
     let result = match &listener.tls {
         None => connection::serve(server, stream.into_split(), session).await,
         // Boxed, so that plaintext connections do not pay for the size of the TLS future.
         Some(tls) => Box::pin(serve_tls_connection(server, stream, session, (listener, tls))).await,
     };
-    let Some(muted_until) = history.mute.until() else { return result };
-    drop(history); // Frees its memory, and ends its share sessions.
+    let Some(muted_until) = connection.mute.until() else { return result };
+    drop(connection); // Frees its producer history, and ends its share sessions.
     // As in Kafka, a muted connection counts toward the limits even if its client has closed it.
     // Otherwise reconnecting would evade any quota.
     tokio::select! {
@@ -324,8 +324,8 @@ fn tls_session(
         })?;
         client.principal = StrBytes::from_string(format!("User:{user}"));
     }
-    let Session { lease, producer_history, .. } = unauthenticated;
-    Ok(Session { producer_history, channel_binding, lease, ..Session::new(client) })
+    let Session { lease, connection_state, .. } = unauthenticated;
+    Ok(Session { connection_state, channel_binding, lease, ..Session::new(client) })
 }
 
 /// Returns whether `ip` is a loopback address, including an IPv4-mapped one.

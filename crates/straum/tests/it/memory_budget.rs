@@ -341,7 +341,7 @@ async fn history_is_charged_for_as_long_as_it_exists_even_without_a_reader() {
     Client::new(&server).create_topic("t", 1, &[]).await;
     let address = "127.0.0.1:9092".parse().unwrap();
     let mut session = Session::new(anonymous_client(&ListenerConfig::default(), address, address));
-    let history = Arc::clone(&session.producer_history); // As a queued job does.
+    let history = Arc::clone(&session.connection_state); // As a queued job does.
     let memory = server.limits.memory.open_account("producer".into(), 1).empty_reservation();
     let idempotent = batch(ProducerFields::first_epoch(7, 0), &[(1, None, "")]);
     let unknown = (1..5_000).map(|partition| (partition, idempotent.clone()));

@@ -427,7 +427,7 @@ impl<'a> Exchange<'a> {
         let deadline = self.received_at + Duration::from_millis(limits.max_wait_ms).min(MAX_WAIT);
         let call = self.call;
         let memory_bytes = self.call.scope.memory.bytes();
-        let connection = &call.context.producer_history;
+        let connection = &call.context.connection_state;
         let started_at = Instant::now();
         loop {
             let (delayed, has_acquired) = self.attempt(limits).await?;
@@ -737,7 +737,7 @@ impl<'a> Exchange<'a> {
         let (acquisitions, turns): (Vec<_>, Vec<_>) =
             claims.into_iter().map(Claim::into_acquisition).unzip();
         let session = Arc::clone(&self.session);
-        let connection = Arc::clone(&call.context.producer_history);
+        let connection = Arc::clone(&call.context.connection_state);
         // The turns end in the job, since the jobs of different connections may be reordered.
         let written = call.server.broker.propose_with(move |broker| {
             let is_wanted = !connection.disconnected.initialized()

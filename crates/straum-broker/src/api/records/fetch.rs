@@ -292,7 +292,7 @@ fn find_moved_partitions(
         let topic = find_topic(&authorizer, requested, call.context.version).ok()?;
         Some(requested.partitions.iter().map(move |partition| (topic, partition.partition)))
     });
-    call.context.producer_history.redirector.take_moved(Some(leaders), topics.flatten())
+    call.context.connection_state.redirector.take_moved(Some(leaders), topics.flatten())
 }
 
 #[expect(clippy::unnecessary_box_returns, reason = "a plan moves between threads")]

@@ -178,8 +178,8 @@ struct AdmittedBatch {
 
 pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection> {
     let request: ProduceRequest = call.decode()?;
-    let history = Arc::clone(&call.context.producer_history);
-    if history.batches.is_full(call.scope.waiting_since) {
+    let connection = Arc::clone(&call.context.connection_state);
+    if connection.producer_history.batches.is_full(call.scope.waiting_since) {
         return Err(CloseConnection("too many rejected batches are waiting to be retried".into()));
     }
     let acks = request.acks;
@@ -253,7 +253,7 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
                 topics,
                 &written,
                 version,
-                &history.batches,
+                &connection.producer_history.batches,
                 &server.metrics,
             ));
         }
@@ -327,7 +327,7 @@ fn redirect_idempotent_batches(
     let keys = topics.iter().flat_map(|(_, partitions)| partitions).filter_map(key);
     let keys =
         keys.filter_map(|(id, partition)| Some((authorizer.topic_by_id(id).ok()?, partition)));
-    let redirector = &call.context.producer_history.redirector;
+    let redirector = &call.context.connection_state.redirector;
     let Some(moved) = redirector.take_moved(call.server.broker.leaders(), keys) else { return };
     for append in topics.iter_mut().flat_map(|(_, partitions)| partitions) {
         if key(append).is_some_and(|key| moved.contains(&key)) {
@@ -504,7 +504,7 @@ fn admit_batches(
                 Err(_) => None,
             };
             let tracked = producer.map(|producer| {
-                let batches = &context.producer_history.batches;
+                let batches = &context.connection_state.producer_history.batches;
                 let topic = (name.as_str(), *topic_id);
                 batches.track(producer, topic, partition, context.scope.waiting_since)
             });
@@ -516,7 +516,7 @@ fn admit_batches(
     });
     let topics = topics.collect();
     // The connection's reader does this too, but may have stopped while this ran on another thread.
-    context.producer_history.charge(context.scope.memory.account());
+    context.connection_state.producer_history.charge(context.scope.memory.account());
     topics
 }
 

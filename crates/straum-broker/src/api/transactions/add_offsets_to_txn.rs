@@ -20,11 +20,13 @@ pub(crate) async fn handle(
         return Ok(AddOffsetsToTxnResponse::default().with_error_code(error.code()));
     }
     drop(image); // The write may wait long.
-    let history = Arc::clone(&call.context.producer_history);
+    let connection = Arc::clone(&call.context.connection_state);
     let added = propose_transaction_write(&call, call.context.version >= 2, move |broker| {
         let transactional_id = &request.transactional_id;
-        let transaction =
-            history.transactions.number_for_request(broker.engine(), transactional_id);
+        let transaction = connection
+            .producer_history
+            .transactions
+            .number_for_request(broker.engine(), transactional_id);
         let producer = producer_from_wire(request.producer_id, request.producer_epoch);
         let issuer = TransactionalProducer { transactional_id, producer, transaction };
         Command::AddToTransaction {

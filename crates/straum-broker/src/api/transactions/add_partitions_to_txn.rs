@@ -45,7 +45,7 @@ pub(crate) async fn handle(
             Err(ResponseError::PolicyViolation)
         }
         Ok(logs) => {
-            let history = Arc::clone(&call.context.producer_history);
+            let connection = Arc::clone(&call.context.connection_state);
             let producer = producer_from_wire(
                 request.v3_and_below_producer_id,
                 request.v3_and_below_producer_epoch,
@@ -53,8 +53,10 @@ pub(crate) async fn handle(
             let added =
                 propose_transaction_write(&call, call.context.version >= 2, move |broker| {
                     let transactional_id = &transactional_id;
-                    let transaction =
-                        history.transactions.number_for_request(broker.engine(), transactional_id);
+                    let transaction = connection
+                        .producer_history
+                        .transactions
+                        .number_for_request(broker.engine(), transactional_id);
                     let issuer = TransactionalProducer { transactional_id, producer, transaction };
                     let mut batch = size_limited_write_batch();
                     batch.extend(logs.iter().map(|log| Command::AddToTransaction {

@@ -36,6 +36,7 @@ pub(crate) async fn handle(
             transactions::NO_TRANSACTION
         } else {
             context
+                .connection_state
                 .producer_history
                 .transactions
                 .number_for_end_txn(broker.engine(), transactional_id)

@@ -27,7 +27,7 @@ pub(crate) async fn handle(
             })
         }),
         Some(id) => {
-            call.context.producer_history.transactions.forget(&id);
+            call.context.connection_state.producer_history.transactions.forget(&id);
             match validate_request(&call, &image, &id, &request) {
                 Ok((timeout_ms, expected)) => {
                     drop(image); // The write may wait long.

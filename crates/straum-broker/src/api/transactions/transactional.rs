@@ -17,7 +17,7 @@ pub(crate) fn may_be_abandoned(
 ) -> bool {
     let is_late = broker.may_predate_transaction(&context.scope, transactional_id)
         || broker.may_predate_pause(&context.scope);
-    context.scope.reject_as_late_if(is_late) || context.producer_history.disconnected.initialized()
+    context.scope.reject_as_late_if(is_late) || context.connection_state.disconnected.initialized()
 }
 
 /// Proposes a transaction's commands. Returns the outcome of the last one, or the error for the

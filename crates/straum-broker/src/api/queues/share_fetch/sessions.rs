@@ -228,7 +228,7 @@ impl ShareSessions {
         key: SessionKey,
         max_sessions: usize,
     ) -> Result<Arc<ShareSession>, ResponseError> {
-        let connection = &call.context.producer_history.shares;
+        let connection = &call.context.connection_state.share_sessions;
         connection.registry.get_or_init(|| Arc::clone(self));
         let mut opened = lock(&connection.opened);
         opened.retain(|session| session.upgrade().is_some_and(|it| !lock(&it.state).is_closed));
