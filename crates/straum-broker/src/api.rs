@@ -8,7 +8,9 @@ mod admin;
 pub mod call;
 pub mod cluster;
 mod configs;
+mod duplicates;
 pub mod error_codes;
+mod errors;
 mod groups;
 pub mod in_flight;
 mod queues;
@@ -22,17 +24,15 @@ mod throttle;
 mod topics;
 mod transactions;
 mod unsupported;
+mod wire;
+mod write_batch;
 
-use std::collections::HashSet;
-use std::hash::Hash;
 use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::ApiKey;
 use kafka_protocol::protocol::StrBytes;
-use straum_engine::WriteBatch;
 use straum_protocol::names::api_name;
 use straum_protocol::schema::{self, RequestShape};
 use tokio::time::Instant;
@@ -42,6 +42,7 @@ use crate::api::in_flight::InFlight;
 use crate::api::server::ServerState;
 use crate::api::session::Session;
 pub use crate::api::table::{APIS, ApiSpec};
+use crate::api::write_batch::MAX_WRITE_BATCH_BYTES;
 use crate::audit::MissingPermissions;
 use crate::auth::authorizer::RequiredPermissions;
 use crate::broker::jobs::{CURRENT_REQUEST, RequestAuthorization, RequestScope};
@@ -53,9 +54,6 @@ const MAX_UNAUTHENTICATED_ELEMENTS: usize = 16;
 
 /// The memory of a request without elements, in bytes: its futures, its jobs and a small response.
 const REQUEST_BYTES: usize = 3 * 1024;
-
-/// The maximum size of a [`size_limited_write_batch`], in bytes.
-const MAX_WRITE_BATCH_BYTES: usize = 4 << 20;
 
 /// Returns the memory to reserve before a request frame is read, in bytes. It includes one copy of
 /// the frame, in a write batch or in the response.
@@ -212,66 +210,4 @@ async fn start_request(
         }
         _ => in_flight::start_handler(api.handler, &call).await?,
     }))
-}
-
-/// The `isolation.level` that excludes records of open and aborted transactions.
-const READ_COMMITTED: i8 = 1;
-
-/// Returns the Kafka error code of a result, which is 0 for success.
-fn to_error_code<T>(result: &Result<T, ResponseError>) -> i16 {
-    result.as_ref().err().map_or(0, ResponseError::code)
-}
-
-fn error_code_and_message(result: Result<(), admin::ApiError>) -> (i16, Option<StrBytes>) {
-    match result {
-        Ok(()) => (0, None),
-        Err((error, reason)) => (error.code(), Some(to_wire_message(&reason))),
-    }
-}
-
-/// Pairs an error with Kafka's default message for it.
-fn to_api_error(error: ResponseError) -> admin::ApiError {
-    (error, error.to_string())
-}
-
-/// Creates a size-limited write batch for requests that need one command per partition. Each
-/// command repeats the group id or transactional id, so without the limit a 1 MB request could use
-/// gigabytes.
-fn size_limited_write_batch() -> WriteBatch {
-    WriteBatch::with_limit(MAX_WRITE_BATCH_BYTES)
-}
-
-/// Returns the names that occur more than once. Kafka rejects each with `INVALID_REQUEST`.
-fn find_duplicates<T: Copy + Eq + Hash>(names: impl Iterator<Item = T>) -> HashSet<T> {
-    let mut seen = HashSet::new();
-    names.filter(|name| !seen.insert(*name)).collect()
-}
-
-/// Returns the items without repetitions, so that a short request cannot multiply its response.
-fn distinct<T: Clone + Eq + Hash>(items: impl IntoIterator<Item = T>) -> Vec<T> {
-    let mut seen = HashSet::new();
-    items.into_iter().filter(|item| seen.insert(item.clone())).collect()
-}
-
-/// Checks that a group id is not empty.
-fn validate_group_id(group: &str) -> Result<(), ResponseError> {
-    if group.is_empty() { Err(ResponseError::InvalidGroupId) } else { Ok(()) }
-}
-
-/// The maximum length of an error message, in bytes. It may quote the client's input.
-const MAX_MESSAGE_BYTES: usize = 1_000;
-
-/// Converts a string for a response. Only what exceeds the protocol's 32,767 bytes is truncated.
-fn to_wire_string(string: &str) -> StrBytes {
-    StrBytes::from_string(string[..string.floor_char_boundary(i16::MAX as usize)].to_owned())
-}
-
-/// Converts an error message for a response, truncating it to [`MAX_MESSAGE_BYTES`].
-fn to_wire_message(message: &str) -> StrBytes {
-    to_wire_string(&message[..message.floor_char_boundary(MAX_MESSAGE_BYTES)])
-}
-
-/// Converts an offset, timestamp or size to Kafka's signed representation.
-fn saturating_i64(number: u64) -> i64 {
-    i64::try_from(number).unwrap_or(i64::MAX)
 }

@@ -11,7 +11,8 @@ use kafka_protocol::error::ResponseError;
 use straum_engine::{Outcome, WriteBatch};
 use tokio::time::{Instant, timeout_at};
 
-use super::call::{ApiCall, CloseConnection};
+use crate::api::call::{ApiCall, CloseConnection};
+use crate::api::errors::ApiError;
 use crate::broker::WriteError;
 use crate::broker::handle::BrokerError;
 use crate::limits::per_user::FairLockGuard;
@@ -47,12 +48,9 @@ const MAX_SMALL_WRITE_BYTES: usize = 16 * 1024;
 /// The maximum number of users, quotas or ACL bindings that one write batch changes.
 pub(super) const MAX_CHANGES_PER_WRITE: usize = 1_000;
 
-/// An error code and its message.
-pub(super) type ApiError = (ResponseError, String);
-
 /// Returns the Kafka error code of a result, which is 0 for success.
 pub(super) fn error_code<T>(result: &Result<T, ApiError>) -> i16 {
-    result.as_ref().err().map_or(0, |(error, _)| error.code())
+    result.as_ref().err().map_or(0, |failure| failure.error.code())
 }
 
 /// An admin request that has passed its read barrier. The barrier keeps errors and no-ops, which
@@ -119,7 +117,7 @@ impl<'a> AdminOperation<'a> {
         loop {
             // A deleted user's ACLs remain, so with a newer image it could recreate itself.
             image = self.call.check_user_exists(image).map_err(|CloseConnection(reason)| {
-                (ResponseError::ClusterAuthorizationFailed, reason)
+                ApiError::new(ResponseError::ClusterAuthorizationFailed, reason)
             })?;
             let (mut batch, value) = plan(&image)?;
             let bytes = batch.size_bytes();
@@ -140,8 +138,9 @@ impl<'a> AdminOperation<'a> {
             }
             let retry_deadline = self.deadline.min(Instant::now() + MAX_RETRIED_ATTEMPT);
             let proposed = broker.propose_with(|_| (batch, memory)).await;
-            let timed_out =
-                |error: BrokerError| (ResponseError::RequestTimedOut, error.to_string());
+            let timed_out = |error: BrokerError| {
+                ApiError::new(ResponseError::RequestTimedOut, error.to_string())
+            };
             match proposed.map(|(_, result)| result).map_err(timed_out)? {
                 Ok(outcomes) if outcomes == [Outcome::TooManyPartitions] => {
                     return Err(partition_limit_error());
@@ -155,7 +154,7 @@ impl<'a> AdminOperation<'a> {
                 {
                     image = broker.image();
                 }
-                Err(error) => return Err((error.error_code(), error.to_string())),
+                Err(error) => return Err(ApiError::new(error.error_code(), error.to_string())),
             }
         }
     }
@@ -171,7 +170,7 @@ impl<'a> AdminOperation<'a> {
             || memory.may_wait_with_priority() && !server.large_admin_write.is_wanted_by(user);
         let deadline = if may_wait { self.deadline } else { Instant::now() };
         timeout_at(deadline, server.large_admin_write.lock(user)).await.map_err(|_| {
-            (ResponseError::RequestTimedOut, "too many large changes are in progress".into())
+            ApiError::new(ResponseError::RequestTimedOut, "too many large changes are in progress")
         })
     }
 }
@@ -205,10 +204,10 @@ pub(super) fn check_change_count(changes: usize) -> Result<(), ApiError> {
     let reason = format!(
         "the request has more than {MAX_CHANGES_PER_WRITE} entries: send them in several requests"
     );
-    Err((ResponseError::PolicyViolation, reason))
+    Err(ApiError::new(ResponseError::PolicyViolation, reason))
 }
 
 pub(super) fn partition_limit_error() -> ApiError {
     let reason = format!("the cluster would exceed its limit of {MAX_TOTAL_PARTITIONS} partitions");
-    (ResponseError::PolicyViolation, reason)
+    ApiError::new(ResponseError::PolicyViolation, reason)
 }

@@ -14,3 +14,10 @@ pub(super) mod offset_delete;
 pub(super) mod offset_fetch;
 pub(super) mod offset_slices;
 pub(super) mod sync_group;
+
+use kafka_protocol::error::ResponseError;
+
+/// Checks that a group id is not empty.
+pub(super) fn validate_group_id(group: &str) -> Result<(), ResponseError> {
+    if group.is_empty() { Err(ResponseError::InvalidGroupId) } else { Ok(()) }
+}

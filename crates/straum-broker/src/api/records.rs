@@ -10,3 +10,6 @@ pub(super) mod produce;
 pub(super) mod redirect;
 pub mod remote_prefetch;
 pub(super) mod transactional_read;
+
+/// The `isolation.level` that excludes records of open and aborted transactions.
+const READ_COMMITTED: i8 = 1;

@@ -5,7 +5,7 @@ use kafka_protocol::messages::describe_cluster_response::DescribeClusterBroker;
 use kafka_protocol::messages::{BrokerId, DescribeClusterRequest, DescribeClusterResponse};
 
 use crate::api::call::{ClusterView, RequestContext};
-use crate::api::to_wire_string;
+use crate::api::wire::to_wire_string;
 
 /// Kafka's endpoint types (KIP-919).
 const BROKER_ENDPOINT_TYPE: i8 = 1;

@@ -11,7 +11,7 @@ use kafka_protocol::messages::describe_log_dirs_response::{
 use kafka_protocol::messages::{DescribeLogDirsRequest, DescribeLogDirsResponse, TopicName};
 
 use crate::api::call::{ApiCall, CloseConnection, RequestContext};
-use crate::api::{saturating_i64, to_wire_string};
+use crate::api::wire::{saturating_i64, to_wire_string};
 use crate::broker::Broker;
 
 /// The memory of a topic's entry in the list of topics to describe, in bytes.

@@ -8,9 +8,9 @@ use kafka_protocol::messages::{UpdateFeaturesRequest, UpdateFeaturesResponse};
 use straum_engine::WriteBatch;
 
 use super::api_versions::FEATURES;
-use crate::api::admin::{AdminOperation, ApiError};
+use crate::api::admin::AdminOperation;
 use crate::api::call::{ApiCall, CloseConnection};
-use crate::api::error_code_and_message;
+use crate::api::errors::{ApiError, ErrorFields};
 use crate::broker::Broker;
 use crate::metadata::acls::Resource;
 use crate::metadata::cluster_version::ClusterVersion;
@@ -35,7 +35,7 @@ pub(crate) async fn handle(
     });
     let result = admin.propose(|image| {
         call.context.authorizer(image).authorize_cluster().map_err(|error| {
-            (error, "updating features requires Alter on the cluster".to_owned())
+            ApiError::new(error, "updating features requires Alter on the cluster")
         })?;
         let current = image.cluster_version();
         let mut batch = WriteBatch::default();
@@ -48,19 +48,19 @@ pub(crate) async fn handle(
         }
         Ok((batch, ()))
     });
-    let (error_code, message) = error_code_and_message(result.await);
+    let error = ErrorFields::from(result.await);
     if let Some(audit) = audit {
-        audit.finish(error_code);
+        audit.finish(error.code);
     }
-    let has_results = error_code == 0 && call.context.version < FIRST_VERSION_WITHOUT_RESULTS;
+    let has_results = error.code == 0 && call.context.version < FIRST_VERSION_WITHOUT_RESULTS;
     let results = updates.iter().filter(|_| has_results).map(|update| {
         UpdatableFeatureResult::default()
             .with_feature(update.feature.clone())
             .with_error_message(None)
     });
     Ok(UpdateFeaturesResponse::default()
-        .with_error_code(error_code)
-        .with_error_message(message)
+        .with_error_code(error.code)
+        .with_error_message(error.message)
         .with_results(results.collect()))
 }
 
@@ -83,6 +83,6 @@ fn validate(
     };
     reason.map_or(Ok(()), |reason| {
         let message = format!("invalid update version {requested} for feature {name}: {reason}");
-        Err((ResponseError::InvalidUpdateVersion, message))
+        Err(ApiError::new(ResponseError::InvalidUpdateVersion, message))
     })
 }

@@ -9,10 +9,11 @@ use kafka_protocol::messages::{
 };
 use straum_engine::WriteBatch;
 
-use crate::api::admin::MAX_CHANGES_PER_WRITE;
-use crate::api::admin::{AdminOperation, ApiError, MAX_TIMEOUT_MS, check_change_count};
+use crate::api::admin::{
+    AdminOperation, MAX_CHANGES_PER_WRITE, MAX_TIMEOUT_MS, check_change_count,
+};
 use crate::api::call::{ApiCall, CloseConnection};
-use crate::api::{error_code_and_message, to_api_error};
+use crate::api::errors::{ApiError, ErrorFields};
 use crate::audit::{self, AuditedChange};
 use crate::metadata::client_quotas::{
     ClientQuotas, EntityName, MAX_QUOTAS_BYTES, QuotaEntity, QuotaKind,
@@ -37,27 +38,26 @@ pub(crate) async fn handle(
     let audits = audited.map(|entry| start_audit(&call, entry).unless(request.validate_only));
     let mut audits = audits.collect::<Vec<_>>().into_iter();
     let results = admin.propose(|image| {
-        call.context.authorizer(image).authorize_cluster().map_err(to_api_error)?;
+        call.context.authorizer(image).authorize_cluster()?;
         check_change_count(request.entries.len())?;
         let (batch, results) = plan_changes(image.client_quotas(), &request.entries);
         Ok((if request.validate_only { WriteBatch::default() } else { batch }, results))
     });
-    let results = results.await.map(|results| results.into_iter().map(error_code_and_message));
-    let mut results = results.map_err(|error| error_code_and_message(Err(error)));
+    let mut results = results.await.map(Vec::into_iter).map_err(ErrorFields::from);
     let entries = request.entries.into_iter().map(|entry| {
-        let (error_code, message) = match &mut results {
-            Ok(results) => results.next().unwrap_or_default(),
+        let error = match &mut results {
+            Ok(results) => results.next().map(ErrorFields::from).unwrap_or_default(),
             Err(error) => error.clone(),
         };
         if let Some(audit) = audits.next() {
-            audit.finish(error_code);
+            audit.finish(error.code);
         }
         let entity = entry.entity.into_iter().map(|component| {
             let echoed = response::EntityData::default().with_entity_type(component.entity_type);
             echoed.with_entity_name(component.entity_name)
         });
         let entry = response::EntryData::default().with_entity(entity.collect());
-        entry.with_error_code(error_code).with_error_message(message)
+        entry.with_error_code(error.code).with_error_message(error.message)
     });
     Ok(AlterClientQuotasResponse::default().with_entries(entries.collect()))
 }
@@ -83,7 +83,7 @@ fn plan_changes(
     let plan = |entry: &EntryData| {
         let entity = parse_entity(&entry.entity)?;
         if !seen.insert(entity.clone()) {
-            return Err((InvalidRequest, "duplicate entity in request".into()));
+            return Err(ApiError::new(InvalidRequest, "duplicate entity in request"));
         }
         let previous = quotas.rates(&entity).cloned().unwrap_or_default();
         let mut rates = previous.clone();
@@ -99,7 +99,7 @@ fn plan_changes(
         if previous.is_empty() && !quotas.has_capacity_for(&entity) {
             let mib = MAX_QUOTAS_BYTES >> 20;
             let reason = format!("client quotas would exceed {mib} MiB: use default quotas");
-            return Err((PolicyViolation, reason));
+            return Err(ApiError::new(PolicyViolation, reason));
         }
         let register = entity.register_name();
         let value = to_json(&rates);
@@ -116,7 +116,7 @@ fn plan_changes(
 }
 
 fn parse_entity(components: &[EntityData]) -> Result<QuotaEntity<'static>, ApiError> {
-    let invalid = |reason| Err((InvalidRequest, reason));
+    let invalid = |reason: String| Err(ApiError::new(InvalidRequest, reason));
     if components.is_empty() {
         return invalid("a client quota entity must not be empty".into());
     }
@@ -149,7 +149,7 @@ fn parse_entity(components: &[EntityData]) -> Result<QuotaEntity<'static>, ApiEr
 fn parse_changes(operations: &[OpData]) -> Result<RateChanges, ApiError> {
     let mut changes = RateChanges::new();
     for OpData { key, value, remove, .. } in operations {
-        let invalid = |reason| Err((InvalidRequest, format!("quota {key} {reason}")));
+        let invalid = |reason| Err(ApiError::new(InvalidRequest, format!("quota {key} {reason}")));
         let Some(kind) = QuotaKind::ALL.into_iter().find(|kind| kind.key() == &**key) else {
             if *remove {
                 continue; // As in Kafka, removing a quota that is not set succeeds.

@@ -6,7 +6,7 @@ use kafka_protocol::messages::{AlterConfigsRequest, AlterConfigsResponse};
 
 use super::incremental_alter_configs::{ConfigAlteration, alter_configs, require_value};
 use crate::api::call::{ApiCall, CloseConnection};
-use crate::api::error_code_and_message;
+use crate::api::errors::ErrorFields;
 use crate::metadata::configs::ConfigChange;
 
 pub(crate) async fn handle(
@@ -26,12 +26,12 @@ pub(crate) async fn handle(
     let alterations: Vec<_> = alterations.collect();
     let results = alter_configs(&call, &alterations, request.validate_only).await?;
     let responses = request.resources.iter().zip(results).map(|(resource, result)| {
-        let (error_code, message) = error_code_and_message(result);
+        let error = ErrorFields::from(result);
         AlterConfigsResourceResponse::default()
             .with_resource_type(resource.resource_type)
             .with_resource_name(resource.resource_name.clone())
-            .with_error_code(error_code)
-            .with_error_message(message)
+            .with_error_code(error.code)
+            .with_error_message(error.message)
     });
     Ok(AlterConfigsResponse::default().with_responses(responses.collect()))
 }

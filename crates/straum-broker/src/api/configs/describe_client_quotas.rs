@@ -8,9 +8,9 @@ use kafka_protocol::messages::describe_client_quotas_response::{EntityData, Entr
 use kafka_protocol::messages::{DescribeClientQuotasRequest, DescribeClientQuotasResponse};
 use kafka_protocol::protocol::StrBytes;
 
-use crate::api::admin::ApiError;
 use crate::api::call::{ClusterView, RequestContext};
-use crate::api::{error_code_and_message, to_api_error, to_wire_string};
+use crate::api::errors::{ApiError, ErrorFields};
+use crate::api::wire::to_wire_string;
 use crate::metadata::client_quotas::{EntityName, QuotaEntity, QuotaKind, QuotaRates};
 
 /// The name that each filtered entity type must have. `None` accepts any name, and the default.
@@ -21,28 +21,33 @@ pub(crate) fn handle(
     request: &DescribeClientQuotasRequest,
     context: &RequestContext,
 ) -> DescribeClientQuotasResponse {
-    let authorized = context.authorizer(image).authorize_cluster().map_err(to_api_error);
+    let authorized = context.authorizer(image).authorize_cluster().map_err(ApiError::from);
     let filter = authorized.and_then(|()| parse_filter(&request.components));
     let entries = filter.as_ref().ok().map(|filter| {
         let entities = image.client_quotas().entities();
         let matching = entities.filter(|(entity, _)| matches(entity, filter, request.strict));
         matching.map(describe_entity).collect()
     });
-    let (error_code, message) = error_code_and_message(filter.map(|_| ()));
+    let error = ErrorFields::from(filter.map(|_| ()));
     DescribeClientQuotasResponse::default()
-        .with_error_code(error_code)
-        .with_error_message(message)
+        .with_error_code(error.code)
+        .with_error_message(error.message)
         .with_entries(entries)
 }
 
 fn parse_filter(components: &[ComponentData]) -> Result<Filter<'_>, ApiError> {
-    let invalid = |reason: &str| Err((InvalidRequest, reason.into()));
+    let invalid = |reason: &str| Err(ApiError::new(InvalidRequest, reason));
     let mut filter = Filter::new();
     for component in components {
         match &*component.entity_type {
             "user" | "client-id" | "ip" => {}
             "" => return invalid("the entity type must not be empty"),
-            other => return Err((UnsupportedVersion, format!("unsupported entity type {other}"))),
+            other => {
+                return Err(ApiError::new(
+                    UnsupportedVersion,
+                    format!("unsupported entity type {other}"),
+                ));
+            }
         }
         let name = match (component.match_type, component._match.as_deref()) {
             (0, Some(name)) => Some(EntityName::Name(name.into())),

@@ -13,7 +13,8 @@ use kafka_protocol::protocol::StrBytes;
 use tracing::level_filters::LevelFilter;
 
 use crate::api::call::{ApiCall, CloseConnection, RequestContext};
-use crate::api::{to_api_error, to_wire_message, to_wire_string};
+use crate::api::errors::ApiError;
+use crate::api::wire::{to_wire_message, to_wire_string};
 use crate::auth::authorizer::Authorizer;
 use crate::broker::Broker;
 use crate::metadata::config_defs::{CONFIG_DEFS, ConfigDef, ConfigEffect};
@@ -70,7 +71,7 @@ pub(crate) async fn handle(
         let resolved = match resolve_resource(broker, &context.authorizer(broker.image()), resource)
         {
             Ok(resolved) => resolved,
-            Err((error, reason)) => {
+            Err(ApiError { error, reason }) => {
                 let result = result.with_error_code(error.code());
                 return result.with_error_message(Some(to_wire_message(&reason)));
             }
@@ -97,14 +98,14 @@ fn resolve_resource<'a>(
     broker: &'a Broker,
     authorizer: &Authorizer<'a>,
     resource: &DescribeConfigsResource,
-) -> Result<ConfigResource<'a>, (ResponseError, String)> {
+) -> Result<ConfigResource<'a>, ApiError> {
     let name = &*resource.resource_name;
     match resource.resource_type {
-        TOPIC_RESOURCE => Ok(ConfigResource::Topic(
-            &authorizer.topic_with_valid_name(name).map_err(to_api_error)?.configs,
-        )),
+        TOPIC_RESOURCE => {
+            Ok(ConfigResource::Topic(&authorizer.topic_with_valid_name(name)?.configs))
+        }
         BROKER_RESOURCE => {
-            authorizer.authorize_cluster().map_err(to_api_error)?;
+            authorizer.authorize_cluster()?;
             if name.is_empty() {
                 return Ok(ConfigResource::AllBrokers(broker.image().broker_configs()));
             }
@@ -112,11 +113,11 @@ fn resolve_resource<'a>(
             Ok(ConfigResource::Broker(broker.image().broker_configs()))
         }
         BROKER_LOGGER_RESOURCE => {
-            authorizer.authorize_cluster().map_err(to_api_error)?;
+            authorizer.authorize_cluster()?;
             validate_broker_id(broker.node_id(), name).map(|()| ConfigResource::BrokerLogger)
         }
         CLIENT_METRICS_RESOURCE => {
-            authorizer.authorize_cluster().map_err(to_api_error)?;
+            authorizer.authorize_cluster()?;
             Ok(ConfigResource::ClientMetrics)
         }
         GROUP_RESOURCE => {
@@ -131,16 +132,16 @@ fn resolve_resource<'a>(
 pub(crate) fn authorize_group_resource(
     authorizer: &Authorizer<'_>,
     id: &str,
-) -> Result<(), (ResponseError, String)> {
-    authorizer.authorize_group(id).map_err(to_api_error)?;
+) -> Result<(), ApiError> {
+    authorizer.authorize_group(id)?;
     if id.is_empty() {
-        return Err((ResponseError::InvalidRequest, "the group id must not be empty".into()));
+        return Err(ApiError::new(ResponseError::InvalidRequest, "the group id must not be empty"));
     }
     Ok(())
 }
 
 /// Checks that a resource's name is this broker's id.
-pub(crate) fn validate_broker_id(node_id: i32, name: &str) -> Result<(), (ResponseError, String)> {
+pub(crate) fn validate_broker_id(node_id: i32, name: &str) -> Result<(), ApiError> {
     if name == node_id.to_string() {
         return Ok(());
     }
@@ -148,17 +149,17 @@ pub(crate) fn validate_broker_id(node_id: i32, name: &str) -> Result<(), (Respon
     let reason = format!(
         "unexpected broker id: expected {node_id} or an empty string, but received {name:?}"
     );
-    Err((ResponseError::InvalidRequest, reason))
+    Err(ApiError::new(ResponseError::InvalidRequest, reason))
 }
 
 /// Returns the error for a resource type that has no configs to set.
-pub(crate) fn unsupported_resource_error(resource_type: i8) -> (ResponseError, String) {
+pub(crate) fn unsupported_resource_error(resource_type: i8) -> ApiError {
     let reason = match resource_type {
         BROKER_LOGGER_RESOURCE => "the log level cannot be changed at runtime: use --log-level",
         CLIENT_METRICS_RESOURCE => "client telemetry (KIP-714) is not supported",
         _ => "unknown resource type",
     };
-    (ResponseError::InvalidRequest, reason.into())
+    ApiError::new(ResponseError::InvalidRequest, reason)
 }
 
 /// Returns Kafka's code for a config source.

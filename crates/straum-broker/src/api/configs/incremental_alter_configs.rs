@@ -13,9 +13,10 @@ use super::describe_configs::{
     BROKER_RESOURCE, GROUP_RESOURCE, TOPIC_RESOURCE, authorize_group_resource,
     unsupported_resource_error, validate_broker_id,
 };
-use crate::api::admin::{self, AdminOperation, ApiError, MAX_TIMEOUT_MS, run_concurrently};
+use crate::api::admin::{self, AdminOperation, MAX_TIMEOUT_MS, run_concurrently};
 use crate::api::call::{ApiCall, CloseConnection};
-use crate::api::{error_code_and_message, find_duplicates, to_api_error};
+use crate::api::duplicates::find_duplicates;
+use crate::api::errors::{ApiError, ErrorFields};
 use crate::audit::{self, AuditedChange};
 use crate::broker::Broker;
 use crate::metadata::acls::Resource;
@@ -50,12 +51,12 @@ pub(crate) async fn handle(
     let alterations: Vec<_> = alterations.collect();
     let results = alter_configs(&call, &alterations, request.validate_only).await?;
     let responses = request.resources.iter().zip(results).map(|(resource, result)| {
-        let (error_code, message) = error_code_and_message(result);
+        let error = ErrorFields::from(result);
         AlterConfigsResourceResponse::default()
             .with_resource_type(resource.resource_type)
             .with_resource_name(resource.resource_name.clone())
-            .with_error_code(error_code)
-            .with_error_message(message)
+            .with_error_code(error.code)
+            .with_error_message(error.message)
     });
     Ok(IncrementalAlterConfigsResponse::default().with_responses(responses.collect()))
 }
@@ -68,7 +69,7 @@ fn parse_change(config: &AlterableConfig) -> Result<(&str, ConfigChange<'_>), Ap
         APPEND => ConfigChange::Append(value?),
         SUBTRACT => ConfigChange::Subtract(value?),
         operation => {
-            return Err((
+            return Err(ApiError::new(
                 ResponseError::InvalidRequest,
                 format!("unknown config operation {operation}"),
             ));
@@ -79,7 +80,9 @@ fn parse_change(config: &AlterableConfig) -> Result<(&str, ConfigChange<'_>), Ap
 
 /// Rejects a null value. Only a deletion may have one.
 pub(crate) fn require_value<'a>(name: &str, value: Option<&'a str>) -> Result<&'a str, ApiError> {
-    value.ok_or_else(|| (ResponseError::InvalidRequest, format!("the value of {name} is null")))
+    value.ok_or_else(|| {
+        ApiError::new(ResponseError::InvalidRequest, format!("the value of {name} is null"))
+    })
 }
 
 /// The config changes of one resource.
@@ -123,7 +126,7 @@ pub(crate) async fn alter_configs(
         let plan = move |image: &_| {
             if duplicates.contains(&alteration.resource) {
                 let reason = "duplicate resource in request";
-                return Err((ResponseError::InvalidRequest, reason.into()));
+                return Err(ApiError::new(ResponseError::InvalidRequest, reason));
             }
             let mut batch = plan_alteration(call, image, node_id, alteration)?;
             if alteration.may_use_reserve() {
@@ -189,15 +192,18 @@ fn plan_alteration(
     let authorizer = call.context.authorizer(image);
     let changes = alteration.changes.as_ref().map_err(Clone::clone)?;
     if !find_duplicates(changes.iter().map(|(name, _)| *name)).is_empty() {
-        return Err((ResponseError::InvalidRequest, "Error due to duplicate config keys".into()));
+        return Err(ApiError::new(
+            ResponseError::InvalidRequest,
+            "Error due to duplicate config keys",
+        ));
     }
     let batch = match alteration.resource {
         (TOPIC_RESOURCE, name) => {
-            let topic = authorizer.topic_with_valid_name(name).map_err(to_api_error)?;
+            let topic = authorizer.topic_with_valid_name(name)?;
             plan_topic_configs(image, topic, changes, alteration.resets_others)
         }
         (BROKER_RESOURCE, name) => {
-            authorizer.authorize_cluster().map_err(to_api_error)?;
+            authorizer.authorize_cluster()?;
             if !name.is_empty() {
                 validate_broker_id(node_id, name)?;
                 if alteration.resets_others {
@@ -220,7 +226,7 @@ fn plan_alteration(
             }
             _ => ResponseError::InvalidConfig,
         };
-        (code, error.to_string())
+        ApiError::new(code, error.to_string())
     })
 }
 
@@ -237,7 +243,7 @@ fn require_all_dynamic_configs(
     let reason = format!(
         "the request would reset {name} for the whole cluster: include it, or name no broker"
     );
-    Err((ResponseError::InvalidRequest, reason))
+    Err(ApiError::new(ResponseError::InvalidRequest, reason))
 }
 
 fn plan_topic_configs(

@@ -9,7 +9,7 @@ use super::describe_configs::{
     TOPIC_RESOURCE,
 };
 use crate::api::call::{ClusterView, RequestContext};
-use crate::api::to_wire_string;
+use crate::api::wire::to_wire_string;
 
 const ALL_TYPES: [i8; 5] = [
     TOPIC_RESOURCE,

@@ -8,10 +8,12 @@ use kafka_protocol::messages::{
     ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, GroupId, TopicName,
 };
 
-use crate::api::admin::ApiError;
 use crate::api::call::{ApiCall, CoordinatorRequest, GroupReadError, RequestContext};
+use crate::api::duplicates::distinct;
+use crate::api::errors::ApiError;
+use crate::api::groups::validate_group_id;
 use crate::api::slices::Owning;
-use crate::api::{distinct, to_api_error, to_wire_message, validate_group_id};
+use crate::api::wire::to_wire_message;
 use crate::auth::authorizer::Authorizer;
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::AnyGroup;
@@ -25,7 +27,9 @@ pub(crate) async fn handle(
     let ids = distinct(request.group_ids.iter().cloned());
     let snapshots = call.read_each_in_coordinator(ids, |coordinator, context, id| {
         let snapshot = take_snapshot(coordinator, context, id);
-        let bytes = snapshot.as_ref().map_or_else(|(_, it)| it.len(), |it| it.memory_bytes());
+        let bytes = snapshot
+            .as_ref()
+            .map_or_else(|failure| failure.reason.len(), |group| group.memory_bytes());
         Owning((id.clone(), snapshot), 2 * size_of::<DescribedGroup>() + bytes)
     });
     let snapshots = snapshots.await?;
@@ -33,7 +37,7 @@ pub(crate) async fn handle(
     tokio::task::yield_now().await; // A large request moves to its runtime here.
     let mut groups = Vec::with_capacity(snapshots.len());
     for Owning((id, snapshot), _) in snapshots {
-        call.reserve(snapshot.as_ref().map_or(0, |it| it.description_bytes(&image))).await?;
+        call.reserve(snapshot.as_ref().map_or(0, |group| group.description_bytes(&image))).await?;
         let authorizer = call.context.authorizer(&image);
         let described = snapshot.and_then(|snapshot| {
             let described = snapshot.describe(&image);
@@ -44,7 +48,7 @@ pub(crate) async fn handle(
             Ok(described) if request.include_authorized_operations => described
                 .with_authorized_operations(authorizer.authorized_operations(Resource::Group(&id))),
             Ok(described) => described,
-            Err((error, reason)) => DescribedGroup::default()
+            Err(ApiError { error, reason }) => DescribedGroup::default()
                 .with_error_code(error.code())
                 .with_error_message(Some(to_wire_message(&reason))),
         };
@@ -60,13 +64,13 @@ fn take_snapshot(
     id: &GroupId,
 ) -> Result<Box<GroupSnapshot>, ApiError> {
     let authorized = context.authorizer(coordinator.broker().image()).authorize_group(id);
-    authorized.and_then(|()| validate_group_id(id)).map_err(to_api_error)?;
-    let reason = match coordinator.group(id).map_err(to_api_error)?.groups.get(id) {
+    authorized.and_then(|()| validate_group_id(id))?;
+    let reason = match coordinator.group(id)?.groups.get(id) {
         Some(AnyGroup::Consumer(group)) => return Ok(Box::new(group.snapshot())),
         Some(_) => "is not a consumer group",
         None => "not found",
     };
-    Err((ResponseError::GroupIdNotFound, format!("Group {} {reason}.", **id)))
+    Err(ApiError::new(ResponseError::GroupIdNotFound, format!("Group {} {reason}.", **id)))
 }
 
 /// Returns the topics that a member subscribes to or is assigned.
@@ -82,7 +86,9 @@ pub(crate) fn authorize_topics<'a>(
     authorizer: &Authorizer<'_>,
 ) -> Result<(), ApiError> {
     let reason = "the group uses topics that the client is not authorized to describe";
-    topics.try_for_each(|name| authorizer.authorize_topic(name)).map_err(|it| (it, reason.into()))
+    topics
+        .try_for_each(|name| authorizer.authorize_topic(name))
+        .map_err(|error| ApiError::new(error, reason))
 }
 
 impl CoordinatorRequest for ConsumerGroupDescribeRequest {

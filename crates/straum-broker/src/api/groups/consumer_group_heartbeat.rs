@@ -10,7 +10,7 @@ use straum_protocol::batch::StaticApiError;
 use straum_protocol::consumer_protocol::MAX_TOPIC_NAMES;
 
 use crate::api::call::{ApiCall, CloseConnection, CoordinatorRequest, RequestContext};
-use crate::api::to_wire_message;
+use crate::api::wire::to_wire_message;
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::assignor::Assignor;
 use crate::metadata::patterns::compile_nfa;

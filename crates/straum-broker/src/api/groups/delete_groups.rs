@@ -12,7 +12,7 @@ use kafka_protocol::messages::{DeleteGroupsRequest, DeleteGroupsResponse, GroupI
 use straum_engine::{Command, ShareAction, ShareCommand};
 
 use crate::api::call::{ApiCall, CloseConnection, with_coordinator_timeout};
-use crate::api::to_error_code;
+use crate::api::errors::to_error_code;
 use crate::audit::AuditedChange;
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::AnyGroup;

@@ -8,7 +8,8 @@ use kafka_protocol::messages::describe_groups_response::DescribedGroup;
 use kafka_protocol::messages::{DescribeGroupsRequest, DescribeGroupsResponse, GroupId};
 
 use crate::api::call::{ApiCall, CoordinatorRequest, GroupReadError, RequestContext};
-use crate::api::{distinct, to_wire_message, to_wire_string};
+use crate::api::duplicates::distinct;
+use crate::api::wire::{to_wire_message, to_wire_string};
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::AnyGroup;
 use crate::metadata::acls::Resource;

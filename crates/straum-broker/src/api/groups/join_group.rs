@@ -7,7 +7,7 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{GroupId, JoinGroupRequest, JoinGroupResponse};
 
 use crate::api::call::{CoordinatorRequest, RequestContext};
-use crate::api::validate_group_id;
+use crate::api::groups::validate_group_id;
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::DelayedResponse;
 

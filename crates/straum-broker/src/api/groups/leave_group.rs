@@ -9,7 +9,8 @@ use kafka_protocol::messages::leave_group_response::MemberResponse;
 use kafka_protocol::messages::{GroupId, LeaveGroupRequest, LeaveGroupResponse};
 
 use crate::api::call::{CoordinatorRequest, RequestContext};
-use crate::api::{to_error_code, validate_group_id};
+use crate::api::errors::to_error_code;
+use crate::api::groups::validate_group_id;
 use crate::audit::{self, RateLimit};
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::MAX_MEMBERS;

@@ -12,7 +12,8 @@ use kafka_protocol::messages::{GroupId, OffsetCommitRequest, OffsetCommitRespons
 use straum_engine::Outcome;
 
 use crate::api::call::{CoordinatorRequest, RequestContext, ResponseAfterWrite};
-use crate::api::{size_limited_write_batch, to_error_code};
+use crate::api::errors::to_error_code;
+use crate::api::write_batch::size_limited_write_batch;
 use crate::audit::{self, AuditedChange, RateLimit};
 use crate::broker::coordination::{CoordinatorContext, GroupContext};
 use crate::groups::offsets::{OffsetCommit, check_metadata};

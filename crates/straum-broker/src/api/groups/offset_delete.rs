@@ -12,7 +12,9 @@ use straum_engine::Command;
 
 use super::offset_commit::partition_results;
 use crate::api::call::{CoordinatorRequest, RequestContext, ResponseAfterWrite};
-use crate::api::{size_limited_write_batch, to_error_code, validate_group_id};
+use crate::api::errors::to_error_code;
+use crate::api::groups::validate_group_id;
+use crate::api::write_batch::size_limited_write_batch;
 use crate::audit;
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::AnyGroup;

@@ -17,7 +17,7 @@ use kafka_protocol::messages::{GroupId, OffsetFetchRequest, OffsetFetchResponse,
 
 use crate::api::call::{ApiCall, CoordinatorRequest, GroupReadError, RequestContext};
 use crate::api::slices::Owning;
-use crate::api::to_wire_string;
+use crate::api::wire::to_wire_string;
 use crate::broker::Broker;
 use crate::broker::coordination::{CoordinatorContext, GroupContext};
 use crate::groups::AnyGroup;

@@ -18,9 +18,8 @@ use straum_engine::{Offset, ShareAction};
 
 use super::share_fetch::start_offsets;
 use super::share_offset_changes::{prepare_group, write_changes};
-use crate::api::admin::ApiError;
 use crate::api::call::{ApiCall, CloseConnection};
-use crate::api::{error_code_and_message, to_api_error};
+use crate::api::errors::{ApiError, ErrorFields};
 use crate::audit::{self, RateLimit};
 use crate::metadata::acls::Resource;
 use crate::metadata::topics::Topic;
@@ -76,11 +75,11 @@ impl<'a> Plan<'a> {
     ) -> AlterShareGroupOffsetsResponseTopic {
         let partitions = requested.partitions.iter().map(|partition| {
             let result = topic.and_then(|topic| self.add_partition(topic, partition));
-            let (error_code, message) = error_code_and_message(result.map_err(to_api_error));
+            let error = ErrorFields::from(result.map_err(ApiError::from));
             AlterShareGroupOffsetsResponsePartition::default()
                 .with_partition_index(partition.partition_index)
-                .with_error_code(error_code)
-                .with_error_message(message)
+                .with_error_code(error.code)
+                .with_error_message(error.message)
         });
         AlterShareGroupOffsetsResponseTopic::default()
             .with_topic_name(requested.topic_name.clone())
@@ -114,15 +113,15 @@ async fn start_other_partitions(
         if named.len() < topic.partition_count() as usize
             && let Err(error) = start_offsets::initialize(call, id, topic).await?
         {
-            return Ok(Err(to_api_error(error)));
+            return Ok(Err(ApiError::from(error)));
         }
     }
     Ok(Ok(()))
 }
 
 fn error_response(error: ApiError) -> AlterShareGroupOffsetsResponse {
-    let (error_code, message) = error_code_and_message(Err(error));
+    let error = ErrorFields::from(error);
     AlterShareGroupOffsetsResponse::default()
-        .with_error_code(error_code)
-        .with_error_message(message)
+        .with_error_code(error.code)
+        .with_error_message(error.message)
 }

@@ -9,10 +9,10 @@ use kafka_protocol::messages::{
 use straum_engine::ShareAction;
 
 use super::share_offset_changes::{prepare_group, write_changes};
-use crate::api::admin::ApiError;
 use crate::api::call::{ApiCall, CloseConnection};
+use crate::api::duplicates::distinct;
+use crate::api::errors::{ApiError, ErrorFields};
 use crate::api::slices::Owning;
-use crate::api::{distinct, error_code_and_message, to_api_error};
 use crate::audit;
 use crate::metadata::acls::Resource;
 use crate::metadata::topics::Topic;
@@ -40,22 +40,22 @@ pub(crate) async fn handle(
     let mut changes = Vec::new();
     let mut responses = Vec::new();
     for (name, topic) in names.into_iter().zip(topics) {
-        let result = topic.map_err(to_api_error).and_then(|_| {
+        let result = topic.map_err(ApiError::from).and_then(|_| {
             let logs = started.next().unwrap_or_default();
             if logs.is_empty() {
                 let reason = "There is no offset information to delete.";
-                return Err((ResponseError::UnknownTopicOrPartition, reason.to_owned()));
+                return Err(ApiError::new(ResponseError::UnknownTopicOrPartition, reason));
             }
             changes.extend(logs.into_iter().map(|log| (log, ShareAction::Delete)));
             Ok(())
         });
-        let (error_code, message) = error_code_and_message(result);
+        let error = ErrorFields::from(result);
         responses.push(
             DeleteShareGroupOffsetsResponseTopic::default()
                 .with_topic_name(name.clone())
                 .with_topic_id(topic.map(|topic| topic.id).unwrap_or_default())
-                .with_error_code(error_code)
-                .with_error_message(message),
+                .with_error_code(error.code)
+                .with_error_message(error.message),
         );
     }
 
@@ -92,8 +92,8 @@ async fn find_started_logs(
 }
 
 fn error_response(error: ApiError) -> DeleteShareGroupOffsetsResponse {
-    let (error_code, message) = error_code_and_message(Err(error));
+    let error = ErrorFields::from(error);
     DeleteShareGroupOffsetsResponse::default()
-        .with_error_code(error_code)
-        .with_error_message(message)
+        .with_error_code(error.code)
+        .with_error_message(error.message)
 }

@@ -17,8 +17,9 @@ use kafka_protocol::messages::{
 use crate::api::call::{
     ApiCall, CloseConnection, GroupReadError, RequestContext, with_coordinator_timeout,
 };
+use crate::api::errors::to_error_code;
 use crate::api::slices::Owning;
-use crate::api::{saturating_i64, to_error_code, to_wire_string};
+use crate::api::wire::{saturating_i64, to_wire_string};
 use crate::broker::Broker;
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::lag::retained_offsets;

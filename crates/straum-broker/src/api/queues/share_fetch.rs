@@ -33,12 +33,13 @@ use self::selection::{
 };
 use self::sessions::{FINAL_EPOCH, INITIAL_EPOCH, ShareSession};
 use crate::api::call::{ApiCall, CloseConnection, PendingResponse, ResponseResult};
+use crate::api::errors::to_error_code;
 use crate::api::records::decompression::run_decompression;
 use crate::api::records::fetch::{MAX_FETCH_BYTES, MAX_WAIT, MIN_FETCH_BYTES};
 use crate::api::records::remote_prefetch;
 use crate::api::records::transactional_read::{ABORTED_BYTES, TransactionalReadPlan};
 use crate::api::throttle::Quota;
-use crate::api::{size_limited_write_batch, to_error_code};
+use crate::api::write_batch::size_limited_write_batch;
 use crate::auth::authorizer::Authorizer;
 use crate::background::share_groups::{delivery_rules, in_flight_budget};
 use crate::broker::delayed_fetches::DelayedFetch;

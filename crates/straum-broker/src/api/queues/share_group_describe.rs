@@ -7,11 +7,13 @@ use kafka_protocol::messages::share_group_describe_response::DescribedGroup;
 use kafka_protocol::messages::{GroupId, ShareGroupDescribeRequest, ShareGroupDescribeResponse};
 
 use super::share_group_heartbeat::not_a_share_group;
-use crate::api::admin::ApiError;
 use crate::api::call::{ApiCall, CoordinatorRequest, GroupReadError, RequestContext};
+use crate::api::duplicates::distinct;
+use crate::api::errors::ApiError;
 use crate::api::groups::consumer_group_describe::authorize_topics;
+use crate::api::groups::validate_group_id;
 use crate::api::slices::Owning;
-use crate::api::{distinct, to_api_error, to_wire_message, validate_group_id};
+use crate::api::wire::to_wire_message;
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::AnyGroup;
 use crate::groups::share::ShareGroupSnapshot;
@@ -24,7 +26,9 @@ pub(crate) async fn handle(
     let ids = distinct(request.group_ids.iter().cloned());
     let snapshots = call.read_each_in_coordinator(ids, |coordinator, context, id| {
         let snapshot = take_snapshot(coordinator, context, id);
-        let bytes = snapshot.as_ref().map_or_else(|(_, it)| it.len(), |it| it.memory_bytes());
+        let bytes = snapshot
+            .as_ref()
+            .map_or_else(|failure| failure.reason.len(), |group| group.memory_bytes());
         Owning((id.clone(), snapshot), 2 * size_of::<DescribedGroup>() + bytes)
     });
     let snapshots = snapshots.await?;
@@ -32,7 +36,7 @@ pub(crate) async fn handle(
     tokio::task::yield_now().await; // A large request moves to its runtime here.
     let mut groups = Vec::with_capacity(snapshots.len());
     for Owning((id, snapshot), _) in snapshots {
-        call.reserve(snapshot.as_ref().map_or(0, |it| it.description_bytes(&image))).await?;
+        call.reserve(snapshot.as_ref().map_or(0, |group| group.description_bytes(&image))).await?;
         let authorizer = call.context.authorizer(&image);
         let described = snapshot.and_then(|snapshot| {
             let described = snapshot.describe(&image);
@@ -44,7 +48,7 @@ pub(crate) async fn handle(
             Ok(described) if request.include_authorized_operations => described
                 .with_authorized_operations(authorizer.authorized_operations(Resource::Group(&id))),
             Ok(described) => described,
-            Err((error, reason)) => DescribedGroup::default()
+            Err(ApiError { error, reason }) => DescribedGroup::default()
                 .with_error_code(error.code())
                 .with_error_message(Some(to_wire_message(&reason))),
         };
@@ -59,8 +63,8 @@ fn take_snapshot(
     id: &GroupId,
 ) -> Result<Box<ShareGroupSnapshot>, ApiError> {
     let authorized = context.authorizer(coordinator.broker().image()).authorize_group(id);
-    authorized.and_then(|()| validate_group_id(id)).map_err(to_api_error)?;
-    let group = coordinator.group(id).map_err(to_api_error)?;
+    authorized.and_then(|()| validate_group_id(id))?;
+    let group = coordinator.group(id)?;
     match group.groups.get(id) {
         Some(AnyGroup::Share(group)) => Ok(Box::new(group.snapshot())),
         _ => Err(not_a_share_group(&group, id)),

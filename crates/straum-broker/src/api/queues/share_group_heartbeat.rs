@@ -7,9 +7,9 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{GroupId, ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse};
 use straum_protocol::consumer_protocol::MAX_TOPIC_NAMES;
 
-use crate::api::admin::ApiError;
 use crate::api::call::{CoordinatorRequest, RequestContext};
-use crate::api::{to_api_error, to_wire_message};
+use crate::api::errors::ApiError;
+use crate::api::wire::to_wire_message;
 use crate::broker::coordination::{CoordinatorContext, GroupContext};
 
 /// The maximum length of a member id, in bytes: that of a UUID with hyphens.
@@ -21,7 +21,7 @@ pub(crate) fn handle(
     context: &RequestContext,
 ) -> Result<ShareGroupHeartbeatResponse, ResponseError> {
     let response = heartbeat(&mut coordinator.group(&request.group_id)?, request, context);
-    Ok(response.unwrap_or_else(|(error, reason)| {
+    Ok(response.unwrap_or_else(|ApiError { error, reason }| {
         request.error_response(error).with_error_message(Some(to_wire_message(&reason)))
     }))
 }
@@ -31,11 +31,12 @@ fn heartbeat(
     request: &ShareGroupHeartbeatRequest,
     context: &RequestContext,
 ) -> Result<ShareGroupHeartbeatResponse, ApiError> {
-    validate_request(request).map_err(|reason| (ResponseError::InvalidRequest, reason.into()))?;
+    validate_request(request)
+        .map_err(|reason| ApiError::new(ResponseError::InvalidRequest, reason))?;
     let authorizer = context.authorizer(group.image);
     // The group rejects a longer list.
     let mut names = request.subscribed_topic_names.iter().flatten().take(MAX_TOPIC_NAMES);
-    names.try_for_each(|name| authorizer.authorize_topic(name)).map_err(to_api_error)?;
+    names.try_for_each(|name| authorizer.authorize_topic(name))?;
     let id = &request.group_id;
     let is_created = request.member_epoch == 0 && !group.exists(id);
     if !is_created && !group.is_share_group(id) {
@@ -43,13 +44,13 @@ fn heartbeat(
     }
     let response =
         group.groups.share_heartbeat(request, context.client_info(), group.image, group.now);
-    response.map_err(|(error, reason)| (error, reason.into()))
+    response.map_err(|(error, reason)| ApiError::new(error, reason))
 }
 
 /// Returns Kafka's error for a group that has another type or does not exist.
 pub(crate) fn not_a_share_group(group: &GroupContext<'_>, id: &GroupId) -> ApiError {
     let reason = if group.exists(id) { "is not a share group" } else { "not found" };
-    (ResponseError::GroupIdNotFound, format!("Group {} {reason}.", **id))
+    ApiError::new(ResponseError::GroupIdNotFound, format!("Group {} {reason}.", **id))
 }
 
 /// Checks that the request's required fields are present and valid.

@@ -9,9 +9,9 @@ use kafka_protocol::messages::GroupId;
 use straum_engine::{Command, ShareAction, ShareCommand, WriteBatch};
 
 use super::share_group_heartbeat::not_a_share_group;
-use crate::api::admin::ApiError;
 use crate::api::call::{ApiCall, with_coordinator_timeout};
-use crate::api::{to_api_error, validate_group_id};
+use crate::api::errors::ApiError;
+use crate::api::groups::validate_group_id;
 use crate::broker::coordination::GroupContext;
 use crate::groups::AnyGroup;
 use crate::metadata::image::MetadataImage;
@@ -35,26 +35,26 @@ pub(crate) async fn prepare_group(
 ) -> Result<Arc<MetadataImage>, ApiError> {
     let barrier =
         async { call.read_barrier().await.map_err(|_| ResponseError::CoordinatorNotAvailable) };
-    let image = with_coordinator_timeout(barrier).await.map_err(to_api_error)?;
+    let image = with_coordinator_timeout(barrier).await?;
     let authorized = call.context.authorizer(&image).authorize_group(id);
-    authorized.and_then(|()| validate_group_id(id)).map_err(to_api_error)?;
+    authorized.and_then(|()| validate_group_id(id))?;
     let id = id.clone();
     let client = call.context.client_info();
     let prepared = call.server.broker.run_in_coordinator(move |coordinator| {
-        let group = coordinator.group(&id).map_err(to_api_error)?;
+        let group = coordinator.group(&id)?;
         if may_create && !group.exists(&id) {
-            group.groups.create_share_group(&id, &client, group.now).map_err(to_api_error)?;
+            group.groups.create_share_group(&id, &client, group.now)?;
         }
         require_empty_share_group(&group, &id)
     });
-    with_coordinator_timeout(prepared).await.map_err(to_api_error)??;
+    with_coordinator_timeout(prepared).await??;
     Ok(image)
 }
 
 fn require_empty_share_group(group: &GroupContext<'_>, id: &GroupId) -> Result<(), ApiError> {
     match group.groups.get(id) {
         Some(share @ AnyGroup::Share(_)) if share.has_members() => {
-            Err(to_api_error(ResponseError::NonEmptyGroup))
+            Err(ApiError::from(ResponseError::NonEmptyGroup))
         }
         Some(AnyGroup::Share(_)) => Ok(()),
         _ => Err(not_a_share_group(group, id)),
@@ -71,19 +71,19 @@ pub(crate) async fn write_changes(
     for step in changes.chunks(STEP_ITEMS.div_ceil(weight)) {
         // The caller keeps its metadata meanwhile.
         let may_wait = call.server.limits.memory.check_may_wait();
-        may_wait.map_err(|_| to_api_error(ResponseError::CoordinatorNotAvailable))?;
+        may_wait.map_err(|_| ApiError::from(ResponseError::CoordinatorNotAvailable))?;
         let id = id.clone();
         let step = step.to_vec();
         let context = call.context.clone();
         let sender = call.context.client.sender(&call.context.client_id);
         let proposed = call.server.broker.run_in_coordinator(move |coordinator| {
-            let mut group = coordinator.group(&id).map_err(to_api_error)?;
+            let mut group = coordinator.group(&id)?;
             // The request may have waited long since it was authorized.
             let authorizer = context.authorizer(group.image);
-            authorizer.authorize_group(&id).map_err(to_api_error)?;
+            authorizer.authorize_group(&id)?;
             for (topic, _) in step.iter().filter_map(|(log, _)| group.image.partition_for_log(log))
             {
-                authorizer.authorize_topic(&topic.name).map_err(to_api_error)?;
+                authorizer.authorize_topic(&topic.name)?;
             }
             require_empty_share_group(&group, &id)?;
             let commands = step.iter().map(|(log, action)| {
@@ -93,8 +93,8 @@ pub(crate) async fn write_changes(
             batch.sender = sender;
             Ok::<_, ApiError>(group.propose(batch))
         });
-        let written = with_coordinator_timeout(proposed).await.map_err(to_api_error)??;
-        with_coordinator_timeout(written).await.map_err(to_api_error)?;
+        let written = with_coordinator_timeout(proposed).await??;
+        with_coordinator_timeout(written).await?;
     }
     Ok(())
 }

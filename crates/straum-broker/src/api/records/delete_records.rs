@@ -11,9 +11,10 @@ use kafka_protocol::messages::delete_records_response::{
 use kafka_protocol::messages::{DeleteRecordsRequest, DeleteRecordsResponse};
 use straum_engine::{Command, Offset, Outcome, WriteBatch};
 
-use crate::api::admin::{self, AdminOperation, ApiError, run_concurrently};
+use crate::api::admin::{self, AdminOperation, run_concurrently};
 use crate::api::call::{ApiCall, CloseConnection};
-use crate::api::{saturating_i64, to_api_error};
+use crate::api::errors::ApiError;
+use crate::api::wire::saturating_i64;
 use crate::audit::RateLimit;
 use crate::metadata::acls::Resource;
 use crate::metadata::image::MetadataImage;
@@ -51,7 +52,9 @@ pub(crate) async fn handle(
             let result = DeleteRecordsPartitionResult::default().with_partition_index(index);
             match start {
                 Ok(start) => result.with_low_watermark(saturating_i64(start)),
-                Err((error, _)) => result.with_low_watermark(-1).with_error_code(error.code()),
+                Err(ApiError { error, .. }) => {
+                    result.with_low_watermark(-1).with_error_code(error.code())
+                }
             }
         });
         let result = DeleteRecordsTopicResult::default().with_name(topic.name.clone());
@@ -71,7 +74,7 @@ async fn truncate_partition(
     let log_name = log.to_owned();
     let bounds =
         call.server.broker.read_local(move |broker| broker.engine().bounds(&log_name)).await;
-    let bounds = bounds.map_err(|_| to_api_error(ResponseError::RequestTimedOut))?;
+    let bounds = bounds.map_err(|_| ApiError::from(ResponseError::RequestTimedOut))?;
     // The log's end may include records that were produced after a revocation.
     truncatable_log_name(call, &call.server.broker.image(), topic, requested.partition_index)?;
     let (old_start, end) = bounds.map_or((0, 0), |it| (it.start_offset, it.next_offset));
@@ -81,10 +84,10 @@ async fn truncate_partition(
         u64::try_from(requested.offset).ok()
     };
     let before = before.filter(|before| *before <= end);
-    let before = before.ok_or_else(|| to_api_error(ResponseError::OffsetOutOfRange))?;
+    let before = before.ok_or_else(|| ApiError::from(ResponseError::OffsetOutOfRange))?;
     let plan = |image: &MetadataImage| -> Result<(WriteBatch, ()), ApiError> {
         if truncatable_log_name(call, image, topic, requested.partition_index)? != log {
-            return Err(to_api_error(ResponseError::UnknownTopicOrPartition)); // The topic was recreated.
+            return Err(ApiError::from(ResponseError::UnknownTopicOrPartition)); // The topic was recreated.
         }
         let mut batch = image.require_topic_unchanged(topic);
         batch.push(&Command::Truncate { log, before });
@@ -103,9 +106,9 @@ fn truncatable_log_name<'a>(
     topic: &str,
     partition: i32,
 ) -> Result<&'a str, ApiError> {
-    let topic = call.context.authorizer(image).topic(topic).map_err(to_api_error)?;
+    let topic = call.context.authorizer(image).topic(topic)?;
     let log = topic.log_name(partition).ok_or(ResponseError::UnknownTopicOrPartition);
     let is_allowed = topic.configs.has_delete_policy();
     log.and_then(|log| is_allowed.then_some(log).ok_or(ResponseError::PolicyViolation))
-        .map_err(to_api_error)
+        .map_err(ApiError::from)
 }

@@ -11,8 +11,8 @@ use kafka_protocol::messages::{DescribeProducersRequest, DescribeProducersRespon
 use straum_engine::LogProducer;
 
 use crate::api::call::{ApiCall, CloseConnection, RequestContext};
-use crate::api::saturating_i64;
 use crate::api::transactions::transactional::producer_to_wire;
+use crate::api::wire::saturating_i64;
 use crate::broker::Broker;
 
 pub(crate) async fn handle(

@@ -20,9 +20,11 @@ use straum_protocol::names::MAX_TOPIC_NAME_BYTES;
 use straum_protocol::records::{Decompressor, RecordIter};
 
 use crate::api::call::{ApiCall, CloseConnection, RequestContext};
+use crate::api::duplicates::find_duplicates;
+use crate::api::records::READ_COMMITTED;
 use crate::api::records::decompression::run_decompression;
 use crate::api::slices::Owning;
-use crate::api::{READ_COMMITTED, find_duplicates, saturating_i64};
+use crate::api::wire::saturating_i64;
 use crate::broker::Broker;
 use crate::broker::handle::run_blocking;
 use crate::limits::memory::READ_THREAD_BYTES;

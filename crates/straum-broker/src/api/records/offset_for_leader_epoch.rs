@@ -10,7 +10,7 @@ use kafka_protocol::messages::{
 };
 
 use crate::api::call::{ApiCall, CloseConnection, RequestContext};
-use crate::api::saturating_i64;
+use crate::api::wire::saturating_i64;
 use crate::broker::Broker;
 
 pub(crate) async fn handle(

@@ -37,8 +37,9 @@ use crate::api::call::{
 };
 use crate::api::error_codes::ResponseBody;
 use crate::api::server::ServerState;
+use crate::api::throttle;
 use crate::api::transactions::transactional::{IDENTIFIED_BY_EPOCH, may_be_abandoned};
-use crate::api::{saturating_i64, throttle, to_wire_string};
+use crate::api::wire::{saturating_i64, to_wire_string};
 use crate::auth::authorizer::Authorizer;
 use crate::background::transactions::{NO_TRANSACTION, NamedTransaction};
 use crate::broker::jobs::RequestScope;

@@ -17,10 +17,11 @@ use kafka_protocol::protocol::StrBytes;
 use straum_engine::WriteBatch;
 use straum_protocol::scram::{MAX_ITERATIONS, MIN_ITERATIONS, ScramCredential, ScramMechanism};
 
-use crate::api::admin::MAX_CHANGES_PER_WRITE;
-use crate::api::admin::{AdminOperation, ApiError, MAX_TIMEOUT_MS, check_change_count};
+use crate::api::admin::{
+    AdminOperation, MAX_CHANGES_PER_WRITE, MAX_TIMEOUT_MS, check_change_count,
+};
 use crate::api::call::{ApiCall, CloseConnection, RequestContext};
-use crate::api::{error_code_and_message, to_api_error};
+use crate::api::errors::{ApiError, ErrorFields};
 use crate::audit::AuditedChange;
 use crate::metadata::credentials::encode_credential;
 use crate::metadata::credentials::{self, ScramUsers};
@@ -52,12 +53,12 @@ pub(crate) async fn handle(
         validated.into_iter().map(|(name, valid)| (name, valid.and(Err(error.clone())))).collect()
     });
     let results = outcomes.into_iter().map(|(name, outcome)| {
-        let (error_code, message) = error_code_and_message(outcome);
+        let error = ErrorFields::from(outcome);
         if let Some(audit) = audits.remove(name) {
-            audit.finish(error_code);
+            audit.finish(error.code);
         }
         let result = AlterUserScramCredentialsResult::default().with_user(name.clone());
-        result.with_error_code(error_code).with_error_message(message)
+        result.with_error_code(error.code).with_error_message(error.message)
     });
     Ok(AlterUserScramCredentialsResponse::default().with_results(results.collect()))
 }
@@ -96,7 +97,7 @@ fn plan_changes<'a>(
     let mut batch = WriteBatch::with_limit(MAX_COMMAND_BYTES);
     if let Err(error) = context.authorizer(image).authorize_user_changes() {
         let names: BTreeSet<_> = user_names(request).collect();
-        return (batch, names.into_iter().map(|name| (name, Err(to_api_error(error)))).collect());
+        return (batch, names.into_iter().map(|name| (name, Err(ApiError::from(error)))).collect());
     }
     if !request.upsertions.is_empty() {
         image.require_no_revocation(&mut batch);
@@ -112,7 +113,7 @@ fn plan_changes<'a>(
         // As in Kafka, a user's first error is reported, even if the user appears again.
         let twice = "A user credential cannot be altered twice in the same request";
         let change = match changes.remove(name) {
-            Some(earlier) => earlier.and(Err((DuplicateResource, twice.into()))),
+            Some(earlier) => earlier.and(Err(ApiError::new(DuplicateResource, twice))),
             None => change,
         };
         changes.insert(name, change);
@@ -145,10 +146,10 @@ fn plan_changes<'a>(
 
 fn validate_user_and_mechanism(user: &str, mechanism: i8) -> Result<ScramMechanism, ApiError> {
     if user.is_empty() {
-        return Err((UnacceptableCredential, "Username must not be empty".into()));
+        return Err(ApiError::new(UnacceptableCredential, "Username must not be empty"));
     }
     let scram = ScramMechanism::ALL.into_iter().find(|scram| scram.code() == mechanism);
-    scram.ok_or_else(|| (UnsupportedSaslMechanism, "Unknown SCRAM mechanism".into()))
+    scram.ok_or_else(|| ApiError::new(UnsupportedSaslMechanism, "Unknown SCRAM mechanism"))
 }
 
 fn validate_deletion(
@@ -157,9 +158,9 @@ fn validate_deletion(
 ) -> Result<CredentialChange, ApiError> {
     let scram = validate_user_and_mechanism(&deletion.name, deletion.mechanism)?;
     if users.credential(scram, &deletion.name).is_none() {
-        return Err((
+        return Err(ApiError::new(
             ResourceNotFound,
-            "Attempt to delete a user credential that does not exist".into(),
+            "Attempt to delete a user credential that does not exist",
         ));
     }
     Ok((scram, None))
@@ -185,5 +186,5 @@ fn validate_upsertion(
             ScramCredential::new(scram, &upsertion.salt, iterations, &upsertion.salted_password);
         return Ok((scram, Some(credential)));
     };
-    Err((UnacceptableCredential, reason.into()))
+    Err(ApiError::new(UnacceptableCredential, reason))
 }

@@ -10,9 +10,10 @@ use straum_protocol::acl::{
 };
 
 use super::describe_acls::authorize_acl_request;
-use crate::api::admin::{self, AdminOperation, ApiError, MAX_CHANGES_PER_WRITE, MAX_TIMEOUT_MS};
+use crate::api::admin::{self, AdminOperation, MAX_CHANGES_PER_WRITE, MAX_TIMEOUT_MS};
 use crate::api::call::{ApiCall, CloseConnection};
-use crate::api::{error_code_and_message, size_limited_write_batch};
+use crate::api::errors::{ApiError, ErrorFields};
+use crate::api::write_batch::size_limited_write_batch;
 use crate::audit::AuditedChange;
 use crate::metadata::{acls, registers};
 
@@ -46,8 +47,10 @@ pub(crate) async fn handle(
         }
         results.extend(bindings.iter().map(|binding| {
             let result = binding.as_ref().and(created.as_ref()).copied().map_err(Clone::clone);
-            let (error_code, message) = error_code_and_message(result);
-            AclCreationResult::default().with_error_code(error_code).with_error_message(message)
+            let error = ErrorFields::from(result);
+            AclCreationResult::default()
+                .with_error_code(error.code)
+                .with_error_message(error.message)
         }));
     }
     Ok(CreateAclsResponse::default().with_results(results))
@@ -60,7 +63,7 @@ pub(crate) fn audit_binding(call: &ApiCall, binding: &AclBinding) -> AuditedChan
 }
 
 fn parse_binding(creation: &AclCreation) -> Result<AclBinding, ApiError> {
-    let invalid = |reason: &str| (ResponseError::InvalidRequest, reason.to_owned());
+    let invalid = |reason: &str| ApiError::new(ResponseError::InvalidRequest, reason);
     let resource = ResourceType::from_code(creation.resource_type);
     let resource = resource.ok_or_else(|| invalid("invalid resource type"))?;
     let pattern = PatternType::from_code(creation.resource_pattern_type);

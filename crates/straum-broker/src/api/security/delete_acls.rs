@@ -15,7 +15,9 @@ use super::create_acls::audit_binding;
 use super::describe_acls::authorize_acl_request;
 use crate::api::admin::{self, AdminOperation, MAX_TIMEOUT_MS, check_change_count};
 use crate::api::call::{ApiCall, CloseConnection};
-use crate::api::{size_limited_write_batch, to_wire_string};
+use crate::api::errors::ApiError;
+use crate::api::wire::{to_wire_message, to_wire_string};
+use crate::api::write_batch::size_limited_write_batch;
 use crate::audit::AuditedChange;
 use crate::metadata::{acls, registers};
 
@@ -69,7 +71,7 @@ pub(crate) async fn handle(
             let reason = format!(
                 "the filters match more than {MAX_DELETED_BINDINGS} ACLs: use narrower filters"
             );
-            return Err((ResponseError::InvalidRequest, reason));
+            return Err(ApiError::new(ResponseError::InvalidRequest, reason));
         }
         // Even without a match, since a matching creation may be stuck at another broker.
         batch.push(&registers::set_register(registers::REVOCATIONS, b""));
@@ -80,9 +82,9 @@ pub(crate) async fn handle(
     for audit in audits.into_inner().unwrap_or_else(PoisonError::into_inner) {
         audit.finish(admin::error_code(&deleted));
     }
-    let results = deleted.unwrap_or_else(|(error, reason)| {
+    let results = deleted.unwrap_or_else(|ApiError { error, reason }| {
         let result = DeleteAclsFilterResult::default().with_error_code(error.code());
-        vec![result.with_error_message(Some(crate::api::to_wire_message(&reason))); filters.len()]
+        vec![result.with_error_message(Some(to_wire_message(&reason))); filters.len()]
     });
     Ok(DeleteAclsResponse::default().with_filter_results(results))
 }

@@ -8,7 +8,8 @@ use kafka_protocol::messages::{DescribeAclsRequest, DescribeAclsResponse};
 use straum_protocol::acl::{AccessControlEntry, AclBinding, AclBindingFilter};
 
 use crate::api::call::{ClusterView, RequestContext};
-use crate::api::{error_code_and_message, to_api_error, to_wire_string};
+use crate::api::errors::{ApiError, ErrorFields};
+use crate::api::wire::to_wire_string;
 use crate::auth::authorizer::Authorizer;
 
 pub(crate) fn handle(
@@ -17,10 +18,10 @@ pub(crate) fn handle(
     context: &RequestContext,
 ) -> DescribeAclsResponse {
     let authorized = authorize_acl_request(&context.authorizer(&view.image));
-    if authorized.is_err() {
-        let (error_code, message) = error_code_and_message(authorized);
-        let response = DescribeAclsResponse::default().with_error_code(error_code);
-        return response.with_error_message(message);
+    if let Err(error) = authorized {
+        let error = ErrorFields::from(error);
+        let response = DescribeAclsResponse::default().with_error_code(error.code);
+        return response.with_error_message(error.message);
     }
     let filter = AclBindingFilter {
         resource_type: request.resource_type_filter,
@@ -46,15 +47,13 @@ pub(crate) fn handle(
 }
 
 /// Authorizes a request that describes or alters ACLs.
-pub(crate) fn authorize_acl_request(
-    authorizer: &Authorizer<'_>,
-) -> Result<(), (ResponseError, String)> {
+pub(crate) fn authorize_acl_request(authorizer: &Authorizer<'_>) -> Result<(), ApiError> {
     authorizer.authorize_acl_access().map_err(|error| match error {
         ResponseError::SecurityDisabled => {
             let reason = "ACLs are not enforced (--acls), so only a --super-user can manage them";
-            (error, reason.into())
+            ApiError::new(error, reason)
         }
-        error => to_api_error(error),
+        error => ApiError::from(error),
     })
 }
 

@@ -13,7 +13,8 @@ use kafka_protocol::protocol::StrBytes;
 use straum_protocol::scram::ScramMechanism;
 
 use crate::api::call::{ClusterView, RequestContext};
-use crate::api::{error_code_and_message, to_wire_string};
+use crate::api::errors::{ApiError, ErrorFields};
+use crate::api::wire::to_wire_string;
 use crate::metadata::credentials::ScramUsers;
 
 pub(crate) fn handle(
@@ -56,15 +57,15 @@ fn describe_user(
     let outcome = if occurrences > 1 {
         let reason =
             "Cannot describe SCRAM credentials for the same user twice in a single request";
-        Err((DuplicateResource, format!("{reason}: {}", &**user)))
+        Err(ApiError::new(DuplicateResource, format!("{reason}: {}", &**user)))
     } else if infos.is_empty() {
         let reason = "Attempt to describe a user credential that does not exist";
-        Err((ResourceNotFound, format!("{reason}: {}", &**user)))
+        Err(ApiError::new(ResourceNotFound, format!("{reason}: {}", &**user)))
     } else {
         Ok(())
     };
     let infos = if outcome.is_ok() { infos } else { Vec::new() };
-    let (error_code, message) = error_code_and_message(outcome);
+    let error = ErrorFields::from(outcome);
     let result = result.with_user(to_wire_string(user)).with_credential_infos(infos);
-    result.with_error_code(error_code).with_error_message(message)
+    result.with_error_code(error.code).with_error_message(error.message)
 }

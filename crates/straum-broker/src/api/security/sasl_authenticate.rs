@@ -12,7 +12,7 @@ use crate::api::call::{ApiCall, CloseConnection, PendingResponse, ResponseFramer
 use crate::api::error_codes::ResponseErrors;
 use crate::api::server::ServerState;
 use crate::api::session::Session;
-use crate::api::to_wire_string;
+use crate::api::wire::to_wire_string;
 use crate::auth::sasl::SaslOutcome;
 
 /// The delay before a failure is reported, as in Kafka

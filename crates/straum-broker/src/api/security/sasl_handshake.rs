@@ -5,7 +5,7 @@ use kafka_protocol::messages::{SaslHandshakeRequest, SaslHandshakeResponse};
 
 use crate::api::call::{ApiCall, CloseConnection, PendingResponse, ready_response};
 use crate::api::session::Session;
-use crate::api::to_wire_string;
+use crate::api::wire::to_wire_string;
 use crate::audit;
 use crate::auth::sasl::Mechanism;
 

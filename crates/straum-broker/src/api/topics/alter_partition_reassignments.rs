@@ -16,9 +16,9 @@ use kafka_protocol::messages::{
 use straum_engine::WriteBatch;
 
 use super::replicas::validate_assignment;
-use crate::api::admin::{self, AdminOperation, ApiError};
+use crate::api::admin::{self, AdminOperation};
 use crate::api::call::{ApiCall, CloseConnection};
-use crate::api::{error_code_and_message, to_api_error};
+use crate::api::errors::{ApiError, ErrorFields};
 use crate::audit::{self, AuditedChange};
 use crate::metadata::acls::Resource;
 use crate::metadata::image::MetadataImage;
@@ -54,11 +54,11 @@ pub(crate) async fn handle(
         let outcome = results.iter().find(|result| result.is_ok()).or(results.first());
         audit.unless(outcome.is_none()).finish(outcome.map_or(0, admin::error_code));
         let partitions = topic.partitions.iter().zip(results).map(|(partition, result)| {
-            let (error_code, message) = error_code_and_message(result);
+            let error = ErrorFields::from(result);
             ReassignablePartitionResponse::default()
                 .with_partition_index(partition.partition_index)
-                .with_error_code(error_code)
-                .with_error_message(message)
+                .with_error_code(error.code)
+                .with_error_message(error.message)
         });
         let result = ReassignableTopicResponse::default().with_name(topic.name.clone());
         response.responses.push(result.with_partitions(partitions.collect()));
@@ -83,7 +83,7 @@ fn plan_reassignment(
     may_resize: bool,
 ) -> Result<(WriteBatch, Vec<Result<(), ApiError>>), ApiError> {
     let authorizer = call.context.authorizer(image);
-    let topic = authorizer.topic_as_cluster_admin(&requested.name).map_err(to_api_error)?;
+    let topic = authorizer.topic_as_cluster_admin(&requested.name)?;
     let mut changes = Vec::new();
     let results = requested.partitions.iter().map(|partition| {
         let ids = validate_reassignment(nodes, topic, partition, may_resize)?;
@@ -114,17 +114,17 @@ fn validate_reassignment(
 ) -> Result<Box<[i32]>, ApiError> {
     let partition = requested.partition_index;
     if topic.log_name(partition).is_none() {
-        return Err(to_api_error(ResponseError::UnknownTopicOrPartition));
+        return Err(ApiError::from(ResponseError::UnknownTopicOrPartition));
     }
     let Some(ids) = &requested.replicas else {
-        return Err(to_api_error(ResponseError::NoReassignmentInProgress)); // A cancellation.
+        return Err(ApiError::from(ResponseError::NoReassignmentInProgress)); // A cancellation.
     };
     let current_count = advertised_replicas(nodes, topic, partition).len();
     let ids = validate_assignment(ids, nodes, current_count)?;
     if !may_resize && ids.len() != current_count {
         let reason =
             format!("the replication factor would change from {current_count} to {}", ids.len());
-        return Err((ResponseError::InvalidReplicationFactor, reason));
+        return Err(ApiError::new(ResponseError::InvalidReplicationFactor, reason));
     }
     Ok(ids)
 }

@@ -8,9 +8,10 @@ use straum_engine::WriteBatch;
 
 use super::mutation_quota::MutationQuota;
 use super::replicas::validate_assignment;
-use crate::api::admin::{AdminOperation, ApiError, partition_limit_error, run_concurrently};
+use crate::api::admin::{AdminOperation, partition_limit_error, run_concurrently};
 use crate::api::call::{ApiCall, CloseConnection};
-use crate::api::{error_code_and_message, find_duplicates, to_api_error};
+use crate::api::duplicates::find_duplicates;
+use crate::api::errors::{ApiError, ErrorFields};
 use crate::metadata::acls::Resource;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::{Node, advertised_replicas};
@@ -47,8 +48,8 @@ pub(crate) async fn handle(
     }
     let mut results = run_concurrently(call, changes).await?;
     results.extend(duplicates.iter().map(|name| {
-        let reason = "duplicate topic name in request".into();
-        topic_result(name, Err((ResponseError::InvalidRequest, reason)))
+        let reason = "duplicate topic name in request";
+        topic_result(name, Err(ApiError::new(ResponseError::InvalidRequest, reason)))
     }));
     Ok(CreatePartitionsResponse::default()
         .with_results(results)
@@ -56,9 +57,9 @@ pub(crate) async fn handle(
 }
 
 fn topic_result(name: &TopicName, created: Result<(), ApiError>) -> CreatePartitionsTopicResult {
-    let (error_code, message) = error_code_and_message(created);
+    let error = ErrorFields::from(created);
     let result = CreatePartitionsTopicResult::default().with_name(name.clone());
-    result.with_error_code(error_code).with_error_message(message)
+    result.with_error_code(error.code).with_error_message(error.message)
 }
 
 fn plan_new_partitions(
@@ -69,14 +70,14 @@ fn plan_new_partitions(
     validate_only: bool,
     charge: &impl Fn(u32) -> Result<(), ApiError>,
 ) -> Result<(WriteBatch, ()), ApiError> {
-    let topic = call.context.authorizer(image).topic(&requested.name).map_err(to_api_error)?;
+    let topic = call.context.authorizer(image).topic(&requested.name)?;
     let current_count = topic.partition_count();
     let count = u32::try_from(requested.count).unwrap_or(0);
     if count <= current_count || count > MAX_PARTITIONS {
         let reason = format!(
             "partition count must be greater than the current {current_count} and at most {MAX_PARTITIONS}"
         );
-        return Err((ResponseError::InvalidPartitions, reason));
+        return Err(ApiError::new(ResponseError::InvalidPartitions, reason));
     }
     if !image.has_capacity_for(count - current_count) {
         return Err(partition_limit_error());
@@ -88,7 +89,7 @@ fn plan_new_partitions(
             || assignments.iter().any(|assigned| assigned.broker_ids.len() != factor)
         {
             let reason = format!("each new partition needs one assignment of {factor} replicas");
-            return Err((ResponseError::InvalidReplicaAssignment, reason));
+            return Err(ApiError::new(ResponseError::InvalidReplicaAssignment, reason));
         }
         for (partition, assigned) in (current_count.cast_signed()..).zip(assignments) {
             let ids = validate_assignment(&assigned.broker_ids, nodes, factor)?;

@@ -16,11 +16,13 @@ use uuid::Uuid;
 
 use super::mutation_quota::MutationQuota;
 use super::replicas::{validate_assignment, validate_factor};
-use crate::api::admin::{AdminOperation, ApiError, partition_limit_error, run_concurrently};
+use crate::api::admin::{AdminOperation, partition_limit_error, run_concurrently};
 use crate::api::call::{ApiCall, CloseConnection};
 use crate::api::configs::describe_configs::config_source_code;
 use crate::api::configs::incremental_alter_configs::{describe_change, require_value};
-use crate::api::{find_duplicates, to_wire_string};
+use crate::api::duplicates::find_duplicates;
+use crate::api::errors::ApiError;
+use crate::api::wire::{to_wire_message, to_wire_string};
 use crate::audit;
 use crate::auth::authorizer::Authorizer;
 use crate::metadata::acls::Resource;
@@ -54,8 +56,9 @@ pub(crate) async fn handle(
             let created = admin
                 .propose(|image| plan_creation(call, image, nodes, topic, validate_only, &charge))
                 .await;
-            let result =
-                created.unwrap_or_else(|(error, reason)| error_result(&topic.name, error, &reason));
+            let result = created.unwrap_or_else(|ApiError { error, reason }| {
+                error_result(&topic.name, error, &reason)
+            });
             audit.finish(result.error_code);
             result
         });
@@ -85,9 +88,7 @@ fn describe_for_audit(topic: &CreatableTopic) -> String {
 
 fn error_result(name: &TopicName, error: ResponseError, reason: &str) -> CreatableTopicResult {
     let result = CreatableTopicResult::default().with_name(name.clone());
-    result
-        .with_error_code(error.code())
-        .with_error_message(Some(crate::api::to_wire_message(reason)))
+    result.with_error_code(error.code()).with_error_message(Some(to_wire_message(reason)))
 }
 
 /// Builds the write batch that creates a topic, and the result to return once it is applied.
@@ -102,7 +103,7 @@ fn plan_creation(
     let authorizer = call.context.authorizer(image);
     authorizer
         .authorize_topic(&requested.name)
-        .map_err(|error| (error, "authorization failed".into()))?;
+        .map_err(|error| ApiError::new(error, "authorization failed"))?;
     let (partitions, configs) = validate_new_topic(&authorizer, image, requested)?;
     let replicas = validate_replicas(image, nodes, requested)?;
     let mut batch = image.require_topic_unchanged(&requested.name);
@@ -143,11 +144,11 @@ fn validate_new_topic(
 ) -> Result<(u32, TopicConfigs), ApiError> {
     if !is_valid_name(&requested.name) {
         let reason = "topic name must be 1 to 249 ASCII letters, digits, '.', '_' or '-', and cannot be '.' or '..'";
-        return Err((ResponseError::InvalidTopicException, reason.into()));
+        return Err(ApiError::new(ResponseError::InvalidTopicException, reason));
     }
     if authorizer.topic(&requested.name).is_ok() {
         let reason = format!("topic '{}' already exists", &*requested.name);
-        return Err((ResponseError::TopicAlreadyExists, reason));
+        return Err(ApiError::new(ResponseError::TopicAlreadyExists, reason));
     }
     let partitions = match (requested.num_partitions, requested.assignments.len()) {
         (-1, 0) => Some(image.broker_configs().default_partition_count()),
@@ -155,18 +156,19 @@ fn validate_new_topic(
         (-1, assigned) if requested.replication_factor == -1 => u32::try_from(assigned).ok(),
         _ => {
             let reason = "with a manual assignment, the number of partitions and the replication factor must be -1";
-            return Err((ResponseError::InvalidRequest, reason.into()));
+            return Err(ApiError::new(ResponseError::InvalidRequest, reason));
         }
     };
     let partitions = partitions.filter(|partitions| (1..=MAX_PARTITIONS).contains(partitions));
     let partitions = partitions.ok_or_else(|| {
         let reason = format!("number of partitions must be between 1 and {MAX_PARTITIONS}");
-        (ResponseError::InvalidPartitions, reason)
+        ApiError::new(ResponseError::InvalidPartitions, reason)
     })?;
     let mut configs = TopicConfigs::new(ConfigMap::new(), Arc::clone(image.broker_configs()));
-    let invalid = |reason| (ResponseError::InvalidConfig, reason);
+    let invalid = |reason: String| ApiError::new(ResponseError::InvalidConfig, reason);
     for CreatableTopicConfig { name, value, .. } in &requested.configs {
-        let value = require_value(name, value.as_deref()).map_err(|(_, reason)| invalid(reason))?;
+        let value =
+            require_value(name, value.as_deref()).map_err(|failure| invalid(failure.reason))?;
         configs
             .alter(name, ConfigChange::Set(value))
             .map_err(|error| invalid(error.to_string()))?;
@@ -201,7 +203,7 @@ fn validate_replicas(
             || assignments.insert(assigned.partition_index, ids).is_some()
         {
             let reason = "a manual assignment must list each partition from 0 up once, all with the same number of replicas";
-            return Err((ResponseError::InvalidReplicaAssignment, reason.into()));
+            return Err(ApiError::new(ResponseError::InvalidReplicaAssignment, reason));
         }
     }
     Ok(ReplicaPlacement { factor: u16::try_from(first.broker_ids.len()).ok(), assignments })

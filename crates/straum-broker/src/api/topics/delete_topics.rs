@@ -8,9 +8,11 @@ use straum_engine::{Command, WriteBatch};
 use straum_protocol::acl::Operation;
 
 use super::mutation_quota::MutationQuota;
-use crate::api::admin::{AdminOperation, ApiError, run_concurrently};
+use crate::api::admin::{AdminOperation, run_concurrently};
 use crate::api::call::{ApiCall, CloseConnection};
-use crate::api::{find_duplicates, to_wire_string};
+use crate::api::duplicates::find_duplicates;
+use crate::api::errors::ApiError;
+use crate::api::wire::to_wire_string;
 use crate::audit::AuditedChange;
 use crate::metadata::acls::Resource;
 use crate::metadata::image::MetadataImage;
@@ -39,7 +41,7 @@ pub(crate) async fn handle(
             let deleted = admin
                 .propose(|image| Ok(plan_deletion(call, admin.image(), image, topic, &charge)))
                 .await;
-            let result = deleted.unwrap_or_else(|(error, _)| error_result(topic, error));
+            let result = deleted.unwrap_or_else(|failure| error_result(topic, failure.error));
             audit.finish(result.error_code);
             result
         });
@@ -102,7 +104,9 @@ fn plan_deletion(
         Ok(topic) if call.context.authorizer(first_image).topic_name_by_id(topic.id).is_none() => {
             Err(ResponseError::UnknownTopicOrPartition)
         }
-        Ok(topic) => charge(topic.partition_count()).map(|()| topic).map_err(|(error, _)| error),
+        Ok(topic) => {
+            charge(topic.partition_count()).map(|()| topic).map_err(|failure| failure.error)
+        }
         Err(error) => Err(error),
     };
     let with_name =

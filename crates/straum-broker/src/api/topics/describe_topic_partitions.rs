@@ -11,7 +11,7 @@ use kafka_protocol::messages::{
 
 use super::metadata::replica_ids;
 use crate::api::call::{ClusterView, RequestContext};
-use crate::api::to_wire_string;
+use crate::api::wire::to_wire_string;
 use crate::auth::authorizer::Authorizer;
 use crate::metadata::acls::Resource;
 use crate::metadata::nodes::Node;

@@ -5,7 +5,7 @@ use kafka_protocol::messages::elect_leaders_response::{PartitionResult, ReplicaE
 use kafka_protocol::messages::{ElectLeadersRequest, ElectLeadersResponse};
 
 use crate::api::call::{ClusterView, RequestContext};
-use crate::api::to_error_code;
+use crate::api::errors::to_error_code;
 
 /// The first version with a top-level error code.
 const FIRST_VERSION_WITH_ERROR: i16 = 1;

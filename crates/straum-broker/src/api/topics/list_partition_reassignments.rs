@@ -5,7 +5,7 @@ use kafka_protocol::messages::{
 };
 
 use crate::api::call::{ClusterView, RequestContext};
-use crate::api::to_error_code;
+use crate::api::errors::to_error_code;
 
 pub(crate) fn handle(
     view: &ClusterView,

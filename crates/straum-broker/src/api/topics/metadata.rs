@@ -15,10 +15,11 @@ use uuid::Uuid;
 
 use super::mutation_quota::MutationQuota;
 use crate::api::admin::{
-    self, AdminOperation, ApiError, MAX_TIMEOUT_MS, partition_limit_error, run_concurrently,
+    self, AdminOperation, MAX_TIMEOUT_MS, partition_limit_error, run_concurrently,
 };
 use crate::api::call::{ApiCall, CloseConnection, ClusterView, RequestContext, ResponseResult};
-use crate::api::{to_api_error, to_wire_string};
+use crate::api::errors::ApiError;
+use crate::api::wire::to_wire_string;
 use crate::auth::authorizer::Authorizer;
 use crate::metadata::acls::Resource;
 use crate::metadata::configs::TopicConfigs;
@@ -155,7 +156,7 @@ async fn auto_create_topics(
     }
     let results = run_concurrently(call, creations).await?.into_iter();
     quota.record_throttle();
-    let errors = results.filter_map(|(name, result)| match result.err()?.0 {
+    let errors = results.filter_map(|(name, result)| match result.err()?.error {
         // Clients treat this error as transient, and the others as fatal.
         ResponseError::RequestTimedOut => Some((name, ResponseError::LeaderNotAvailable)),
         // As in Kafka, the topic stays unknown, and the client asks again.
@@ -182,15 +183,15 @@ fn plan_topic_auto_creation(
         let mut resources = [Resource::Cluster, Resource::Topic(name)].into_iter();
         resources.any(|resource| authorizer.is_allowed(Operation::Create, resource))
     };
-    authorizer.authorize_topic(name).map_err(to_api_error)?;
+    authorizer.authorize_topic(name)?;
     if should_create && !may_create() {
-        return Err(to_api_error(ResponseError::TopicAuthorizationFailed));
+        return Err(ApiError::from(ResponseError::TopicAuthorizationFailed));
     }
     if !is_valid_name(name) {
-        return Err(to_api_error(ResponseError::InvalidTopicException));
+        return Err(ApiError::from(ResponseError::InvalidTopicException));
     }
     if !should_create {
-        return Err(to_api_error(ResponseError::UnknownTopicOrPartition));
+        return Err(ApiError::from(ResponseError::UnknownTopicOrPartition));
     }
     let partitions = image.broker_configs().default_partition_count();
     if !image.has_capacity_for(partitions) {

@@ -7,8 +7,8 @@ use std::time::Duration;
 use kafka_protocol::error::ResponseError;
 use tokio::time::Instant;
 
-use crate::api::admin::ApiError;
 use crate::api::call::ApiCall;
+use crate::api::errors::ApiError;
 use crate::api::throttle::Quota;
 use crate::metadata::client_quotas::QuotaKind;
 use crate::metadata::image::MetadataImage;
@@ -54,7 +54,7 @@ impl<'a> MutationQuota<'a> {
         let reason =
             "the controller_mutation_rate quota is exhausted: retry after the throttle time";
         if self.is_strict {
-            Err((ResponseError::ThrottlingQuotaExceeded, reason.into()))
+            Err(ApiError::new(ResponseError::ThrottlingQuotaExceeded, reason))
         } else {
             Ok(())
         }

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::BrokerId;
 
-use crate::api::admin::ApiError;
+use crate::api::errors::ApiError;
 use crate::metadata::nodes::Node;
 
 /// The replication factor that is accepted however few brokers there are. It is the default of
@@ -19,7 +19,7 @@ pub(crate) fn validate_factor(factor: i16, nodes: &[Node]) -> Result<u16, ApiErr
         let reason = format!(
             "replication factor {factor} is not between 1 and {max}, the greater of the number of brokers and {ALWAYS_ACCEPTED_FACTOR}"
         );
-        (ResponseError::InvalidReplicationFactor, reason)
+        ApiError::new(ResponseError::InvalidReplicationFactor, reason)
     })
 }
 
@@ -41,5 +41,5 @@ pub(crate) fn validate_assignment(
         }
         None => return Ok(ids.iter().map(|id| id.0).collect()),
     };
-    Err((ResponseError::InvalidReplicaAssignment, reason))
+    Err(ApiError::new(ResponseError::InvalidReplicaAssignment, reason))
 }

@@ -7,7 +7,7 @@ use straum_engine::{Command, TransactionParticipant, TransactionalProducer};
 
 use super::transactional::{producer_from_wire, propose_transaction_write};
 use crate::api::call::{ApiCall, CloseConnection};
-use crate::api::to_error_code;
+use crate::api::errors::to_error_code;
 
 pub(crate) async fn handle(
     call: ApiCall,

@@ -13,8 +13,9 @@ use straum_engine::{Command, TransactionParticipant, TransactionalProducer};
 
 use super::transactional::{producer_from_wire, propose_transaction_write};
 use crate::api::call::{ApiCall, CloseConnection};
+use crate::api::errors::to_error_code;
 use crate::api::groups::offset_slices::repeats_long_ids;
-use crate::api::{size_limited_write_batch, to_error_code};
+use crate::api::write_batch::size_limited_write_batch;
 
 pub(crate) async fn handle(
     call: ApiCall,

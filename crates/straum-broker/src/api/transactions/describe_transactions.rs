@@ -11,8 +11,9 @@ use kafka_protocol::messages::{
 
 use super::transactional::{producer_to_wire, transaction_state_name};
 use crate::api::call::{ApiCall, CloseConnection, RequestContext};
+use crate::api::duplicates::distinct;
 use crate::api::slices::{Owning, Weighed};
-use crate::api::{distinct, saturating_i64, to_wire_string};
+use crate::api::wire::{saturating_i64, to_wire_string};
 use crate::broker::Broker;
 
 /// The memory of a described topic, in bytes, beyond what its short encoding suggests.

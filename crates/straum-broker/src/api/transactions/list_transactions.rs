@@ -12,8 +12,8 @@ use kafka_protocol::messages::{
 
 use super::transactional::{producer_to_wire, transaction_state_name};
 use crate::api::call::{ApiCall, CloseConnection};
-use crate::api::saturating_i64;
 use crate::api::slices::take_page;
+use crate::api::wire::saturating_i64;
 use crate::metadata::patterns::Matcher;
 
 /// Kafka's transaction state names. The `Prepare` states never occur here, because a transaction

@@ -13,8 +13,10 @@ use straum_engine::{Outcome, TransactionalProducer};
 
 use super::transactional::{IDENTIFIED_BY_EPOCH, may_be_abandoned, producer_from_wire};
 use crate::api::call::{CoordinatorRequest, RequestContext, ResponseAfterWrite};
+use crate::api::errors::to_error_code;
 use crate::api::groups::offset_commit::partition_results;
-use crate::api::{size_limited_write_batch, to_error_code, validate_group_id};
+use crate::api::groups::validate_group_id;
+use crate::api::write_batch::size_limited_write_batch;
 use crate::background::transactions;
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::OffsetCommitter;

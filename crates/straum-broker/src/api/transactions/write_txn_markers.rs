@@ -10,7 +10,7 @@ use kafka_protocol::messages::{WriteTxnMarkersRequest, WriteTxnMarkersResponse};
 
 use super::transactional::{producer_from_wire, propose_transaction_write};
 use crate::api::call::{ApiCall, CloseConnection};
-use crate::api::to_error_code;
+use crate::api::errors::to_error_code;
 use crate::background::transactions::build_forced_abort;
 
 pub(crate) async fn handle(

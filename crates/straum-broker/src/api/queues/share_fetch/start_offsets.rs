@@ -9,7 +9,7 @@ use straum_engine::{Command, LogBounds, Offset, ShareAction, ShareCommand, Write
 
 use crate::api::call::{ApiCall, CloseConnection};
 use crate::api::records::list_offsets::{SearchedPartition, find_by_timestamp};
-use crate::api::{MAX_WRITE_BATCH_BYTES, size_limited_write_batch};
+use crate::api::write_batch::{MAX_WRITE_BATCH_BYTES, size_limited_write_batch};
 use crate::broker::{Broker, WriteError};
 use crate::groups::share_group_register;
 use crate::limits::memory::Reservation;
