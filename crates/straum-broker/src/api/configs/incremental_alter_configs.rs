@@ -9,7 +9,7 @@ use kafka_protocol::messages::incremental_alter_configs_response::AlterConfigsRe
 use kafka_protocol::messages::{IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse};
 use straum_engine::WriteBatch;
 
-use super::describe_configs::{
+use super::resources::{
     BROKER_RESOURCE, GROUP_RESOURCE, TOPIC_RESOURCE, authorize_group_resource,
     unsupported_resource_error, validate_broker_id,
 };

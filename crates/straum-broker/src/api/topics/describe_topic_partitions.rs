@@ -9,7 +9,7 @@ use kafka_protocol::messages::{
     describe_topic_partitions_request,
 };
 
-use super::metadata::replica_ids;
+use super::replicas::replica_ids;
 use crate::api::call::{ClusterView, RequestContext};
 use crate::api::wire::to_wire_string;
 use crate::auth::authorizer::Authorizer;

@@ -14,6 +14,7 @@ use straum_protocol::acl::Operation;
 use uuid::Uuid;
 
 use super::mutation_quota::MutationQuota;
+use super::replicas::replica_ids;
 use crate::api::admin::{
     self, AdminOperation, MAX_TIMEOUT_MS, partition_limit_error, run_concurrently,
 };
@@ -24,7 +25,7 @@ use crate::auth::authorizer::Authorizer;
 use crate::metadata::acls::Resource;
 use crate::metadata::configs::TopicConfigs;
 use crate::metadata::image::MetadataImage;
-use crate::metadata::nodes::{Node, advertised_replicas};
+use crate::metadata::nodes::Node;
 use crate::metadata::topics::{self, ReplicaPlacement, Topic, is_valid_name};
 
 /// Kafka's value for authorized operations that were not requested.
@@ -219,11 +220,6 @@ fn find_topic<'a>(
         .name
         .as_ref()
         .map_or_else(|| authorizer.topic_by_id(requested.topic_id), |name| authorizer.topic(name))
-}
-
-/// Returns the broker ids of a partition's replicas, leader first.
-pub(crate) fn replica_ids(nodes: &[Node], topic: &Topic, partition: i32) -> Vec<BrokerId> {
-    advertised_replicas(nodes, topic, partition).iter().map(|node| BrokerId(node.id)).collect()
 }
 
 fn describe_topic(nodes: &[Node], topic: &Topic) -> MetadataResponseTopic {

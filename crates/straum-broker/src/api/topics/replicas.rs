@@ -1,4 +1,5 @@
-//! Validates the replication factors and manual assignments in admin requests.
+//! The replicas that the broker advertises: lists them, and validates the replication factors and
+//! manual assignments in admin requests.
 
 use std::collections::HashSet;
 
@@ -6,7 +7,8 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::BrokerId;
 
 use crate::api::errors::ApiError;
-use crate::metadata::nodes::Node;
+use crate::metadata::nodes::{Node, advertised_replicas};
+use crate::metadata::topics::Topic;
 
 /// The replication factor that is accepted however few brokers there are. It is the default of
 /// Kafka Connect and of most deployment templates.
@@ -42,4 +44,9 @@ pub(crate) fn validate_assignment(
         None => return Ok(ids.iter().map(|id| id.0).collect()),
     };
     Err(ApiError::new(ResponseError::InvalidReplicaAssignment, reason))
+}
+
+/// Returns the broker ids of a partition's replicas, leader first.
+pub(crate) fn replica_ids(nodes: &[Node], topic: &Topic, partition: i32) -> Vec<BrokerId> {
+    advertised_replicas(nodes, topic, partition).iter().map(|node| BrokerId(node.id)).collect()
 }
