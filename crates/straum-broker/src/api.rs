@@ -68,8 +68,9 @@ fn decoding_memory_bytes(api: &ApiSpec, shape: RequestShape) -> usize {
     shape.elements * api.element_bytes + 2 * repeated_bytes
 }
 
-/// Returns whether a request can change what becomes of a later `Produce`. That is the only request
-/// that takes effect before earlier ones are complete, so it has to wait for these.
+/// Returns whether a request can change the result of a later `Produce` on its connection.
+/// `Produce` is the only API that takes effect before earlier requests are complete, so it has to
+/// wait explicitly for these APIs.
 pub fn affects_later_produce(api_key: i16) -> bool {
     [
         ApiKey::CreateTopics,
@@ -110,10 +111,13 @@ pub async fn dispatch(
     let is_sasl_request =
         [ApiKey::SaslHandshake as i16, ApiKey::SaslAuthenticate as i16].contains(&api_key);
     let needs_permissions = !is_sasl_request && api_key != peer_connections::PEER_API_KEY;
+
     let received_at = Instant::now();
     let authorization = RequestAuthorization {
         permissions_version: needs_permissions.then(|| server.broker.permissions_version()),
-        session_expires_at: session.expires_at().filter(|it| received_at < *it && !is_sasl_request),
+        session_expires_at: session
+            .expires_at()
+            .filter(|expires_at| received_at < *expires_at && !is_sasl_request),
         authorized_at: received_at.into(),
     };
     let scope = Arc::new(RequestScope {
@@ -129,6 +133,7 @@ pub async fn dispatch(
         is_late: false.into(),
         missing_permissions: MissingPermissions::default(),
     });
+
     let response = {
         let started = pin!(start_request(frame, &scope, server, session));
         CURRENT_REQUEST.scope(Arc::clone(&scope), started).await?
@@ -147,6 +152,7 @@ async fn start_request(
             Box::pin(security::sasl_authenticate::handle_raw_token(frame, server, session)).await,
         ));
     }
+
     let find_api = |key| APIS.iter().find(|spec| spec.key as i16 == key);
     let is_flexible =
         |key, version| find_api(key).is_some_and(|api| version >= api.first_flexible_version);
@@ -165,6 +171,7 @@ async fn start_request(
         };
         return Err(CloseConnection(format!("received {} request {reason}", api_name(key))));
     }
+
     let client_id = StrBytes::try_from(frame.slice(header.client_id)).unwrap_or_default();
     let mut call = ApiCall {
         key,
@@ -186,6 +193,7 @@ async fn start_request(
     if key == peer_connections::PEER_API_KEY {
         return Ok(Box::pin(cluster::peer_message::handle(&call, session)).await);
     }
+
     call.fresh_image().await?;
     let Some(api) = api.filter(|api| api.versions.contains(&version)) else {
         return Ok(Some(Box::pin(unsupported::handle(&call)).await?));
@@ -199,8 +207,10 @@ async fn start_request(
         return Err(CloseConnection("too many elements in a request before authentication".into()));
     }
     if let Some(position) = shape.tagged_fields_at {
+        // Replace the request's trailing tagged fields with a count of zero.
         call.body = [&call.body[..position], &[0]].concat().into();
     }
+
     scope.memory.grow_to_decode(decoding_memory_bytes(api, shape)).await?;
     call.expect_elements(shape.elements + call.body.len() / in_flight::BYTES_PER_ELEMENT);
     Ok(Some(match api.key {

@@ -30,7 +30,8 @@ const MIN_TIMEOUT_MS: i32 = 5_000;
 /// made the change at another broker, and then undone it.
 const MAX_RETRIED_ATTEMPT: Duration = Duration::from_secs(3);
 
-/// For the same reason, this is the timeout of the read barrier if the client has disconnected.
+/// The timeout of the read barrier if the client has disconnected. It is short for the same reason
+/// as [`MAX_RETRIED_ATTEMPT`].
 const ABANDONED_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The maximum number of changes in flight per request.
@@ -53,6 +54,14 @@ pub(super) fn error_code<T>(result: &Result<T, ApiError>) -> i16 {
     result.as_ref().err().map_or(0, |failure| failure.error.code())
 }
 
+/// A change that the journal has applied.
+pub(super) struct AppliedChange<T> {
+    /// The value that was planned with the write batch.
+    value: T,
+    /// The outcome of each command.
+    pub(super) outcomes: Vec<Outcome>,
+}
+
 /// An admin request that has passed its read barrier. The barrier keeps errors and no-ops, which
 /// propose nothing, from being based on a stale image.
 pub(super) struct AdminOperation<'a> {
@@ -67,8 +76,10 @@ impl<'a> AdminOperation<'a> {
         let deadline = Instant::now() + Duration::from_millis(timeout_ms.into());
         let started_at = Instant::now();
         let image = call.read_barrier().await?;
-        let has_left = call.context.connection_state.disconnected.initialized();
-        if Instant::now() > if has_left { started_at + ABANDONED_TIMEOUT } else { deadline } {
+        let is_disconnected = call.context.connection_state.disconnected.initialized();
+        let barrier_deadline =
+            if is_disconnected { started_at + ABANDONED_TIMEOUT } else { deadline };
+        if Instant::now() > barrier_deadline {
             return Err(CloseConnection("the request timed out waiting for the journal".into()));
         }
         Ok(Self { call, image, deadline })
@@ -86,14 +97,14 @@ impl<'a> AdminOperation<'a> {
         &self,
         plan: impl Fn(&MetadataImage) -> Result<(WriteBatch, T), ApiError>,
     ) -> Result<T, ApiError> {
-        self.propose_with_outcomes(plan).await.map(|(value, _)| value)
+        self.propose_with_outcomes(plan).await.map(|applied| applied.value)
     }
 
     /// Like [`propose`](Self::propose), but also returns the outcome of each command.
     pub(super) async fn propose_with_outcomes<T>(
         &self,
         plan: impl Fn(&MetadataImage) -> Result<(WriteBatch, T), ApiError>,
-    ) -> Result<(T, Vec<Outcome>), ApiError> {
+    ) -> Result<AppliedChange<T>, ApiError> {
         self.propose_from(Arc::clone(&self.image), None, plan).await
     }
 
@@ -104,7 +115,7 @@ impl<'a> AdminOperation<'a> {
         plan: impl Fn(&MetadataImage) -> Result<(WriteBatch, T), ApiError>,
     ) -> Result<T, ApiError> {
         let turn = Some(self.wait_for_turn().await?);
-        Ok(self.propose_from(self.call.server.broker.image(), turn, plan).await?.0)
+        Ok(self.propose_from(self.call.server.broker.image(), turn, plan).await?.value)
     }
 
     async fn propose_from<T>(
@@ -112,19 +123,20 @@ impl<'a> AdminOperation<'a> {
         mut image: Arc<MetadataImage>,
         mut turn: Option<FairLockGuard<'a>>,
         plan: impl Fn(&MetadataImage) -> Result<(WriteBatch, T), ApiError>,
-    ) -> Result<(T, Vec<Outcome>), ApiError> {
+    ) -> Result<AppliedChange<T>, ApiError> {
         let broker = &self.call.server.broker;
         loop {
-            // A deleted user's ACLs remain, so with a newer image it could recreate itself.
+            // A deleted user's ACLs remain, so without this check a retry could recreate the user.
             image = self.call.check_user_exists(image).map_err(|CloseConnection(reason)| {
                 ApiError::new(ResponseError::ClusterAuthorizationFailed, reason)
             })?;
             let (mut batch, value) = plan(&image)?;
+
             let bytes = batch.size_bytes();
             let account = self.call.scope.memory.account();
             let is_covered = turn.is_some() || bytes <= TYPICAL_WRITE_BYTES;
             let may_reserve = !is_covered && bytes <= MAX_SMALL_WRITE_BYTES;
-            // Its buffer may have twice the capacity.
+            // The write batch's buffer may have twice the capacity that it uses.
             let memory = may_reserve.then(|| account.try_reserve_spare(2 * bytes)).flatten();
             if !is_covered && memory.is_none() {
                 drop((batch, value));
@@ -132,10 +144,12 @@ impl<'a> AdminOperation<'a> {
                 image = broker.image();
                 continue;
             }
+
             batch.sender = self.call.context.client.sender(&self.call.context.client_id);
             if batch.is_empty() {
-                return Ok((value, Vec::new()));
+                return Ok(AppliedChange { value, outcomes: Vec::new() });
             }
+
             let retry_deadline = self.deadline.min(Instant::now() + MAX_RETRIED_ATTEMPT);
             let proposed = broker.propose_with(|_| (batch, memory)).await;
             let timed_out = |error: BrokerError| {
@@ -145,7 +159,7 @@ impl<'a> AdminOperation<'a> {
                 Ok(outcomes) if outcomes == [Outcome::TooManyPartitions] => {
                     return Err(partition_limit_error());
                 }
-                Ok(outcomes) => return Ok((value, outcomes)),
+                Ok(outcomes) => return Ok(AppliedChange { value, outcomes }),
                 // The operation keeps its first image while it retries.
                 Err(WriteError::Conflict)
                     if Instant::now() < retry_deadline
@@ -160,11 +174,13 @@ impl<'a> AdminOperation<'a> {
     }
 
     /// Waits until no other large write batch is in flight. A small request can rewrite a large
-    /// register, and concurrent ones would fill the memory and the journal's queue, only to conflict.
+    /// register, and concurrent rewrites would fill the memory and the journal's queue, only to
+    /// conflict with each other.
     async fn wait_for_turn(&self) -> Result<FairLockGuard<'a>, ApiError> {
         let server = &self.call.server;
         let user = self.call.context.client.user_hash();
-        // A user's first request has a higher limit, so that a flood fails only its own requests.
+        // A user's first waiting request may use more memory, so that a user who floods the broker
+        // fails only that user's own requests.
         let memory = &server.limits.memory;
         let may_wait = memory.check_may_wait().is_ok()
             || memory.may_wait_with_priority() && !server.large_admin_write.is_wanted_by(user);
@@ -175,7 +191,7 @@ impl<'a> AdminOperation<'a> {
     }
 }
 
-/// Runs the changes of one request concurrently, so that they share journal entries. Returns their
+/// Runs the changes of one request concurrently, so that they commit together. Returns their
 /// results in order.
 pub(super) async fn run_concurrently<F: Future>(
     call: &ApiCall,

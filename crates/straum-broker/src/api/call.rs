@@ -72,8 +72,9 @@ impl RequestContext {
     }
 
     /// Reserves the memory of a coordinator's response. A small request can have a large response,
-    /// which must not wait for memory once it exists. Without memory, it is dropped: after
-    /// `COORDINATOR_NOT_AVAILABLE`, members rejoin or send a full heartbeat, which gets it again.
+    /// which must not wait for memory once it exists. If there is no memory, the response is
+    /// replaced by `COORDINATOR_NOT_AVAILABLE`. The member then rejoins or sends a full heartbeat,
+    /// and so gets the same information again.
     fn reserve_response<A: ResponseBody>(&self, response: A) -> Result<A, ResponseError> {
         let bytes = 2 * response.compute_size(self.version).unwrap_or(0);
         let memory = &self.scope.memory;
@@ -106,7 +107,7 @@ pub struct ApiCall {
     pub body: Bytes,
     /// The state that all connections share.
     pub server: Arc<ServerState>,
-    /// The request's memory and its share of the broker's thread.
+    /// The request's memory, and its place in the queue of the broker's thread.
     pub scope: Arc<RequestScope>,
 }
 
@@ -168,6 +169,12 @@ const SMALL_RESPONSE_BYTES: usize = 4 * 1024;
 /// The size of one socket write, in bytes: small enough that record batches read from disk are
 /// still in the CPU cache.
 pub const WRITE_CHUNK_BYTES: usize = 256 * 1024;
+
+/// The size of the length that starts each request and response frame, in bytes.
+pub(crate) const LENGTH_PREFIX_BYTES: usize = 4;
+
+/// An upper bound on the size of a response's length prefix and header, in bytes.
+const MAX_RESPONSE_HEADER_BYTES: usize = 16;
 
 /// A part of a response frame.
 #[derive(Debug)]
@@ -270,6 +277,15 @@ pub type GroupHandler<Q, T> =
 /// A response that resolves once a proposed write batch has been applied.
 pub type ResponseAfterWrite<A> = BoxFuture<'static, Result<A, ResponseError>>;
 
+/// A rebalance request that the group coordinator has accepted.
+struct StartedRebalance<A, L> {
+    pending: DelayedResponse<A>,
+    /// Whether the response is available at once.
+    is_ready: bool,
+    /// Identifies the load of the group's shard in which the request was accepted.
+    load_id: L,
+}
+
 /// Admission and decoding.
 impl ApiCall {
     /// Returns the metadata image to authorize this request against.
@@ -307,7 +323,7 @@ impl ApiCall {
         if is_sufficient(&self.context.authorizer(&image)) {
             return Ok(image);
         }
-        drop(image); // It may be replaced during the wait.
+        drop(image); // The wait must not keep an outdated image in memory.
         Box::pin(self.read_barrier()).await
     }
 
@@ -344,9 +360,11 @@ impl ApiCall {
         Ok(self.scope.memory.grow(bytes).await?)
     }
 
-    /// Plans a read on the broker's thread, and reserves what it needs in the memory of `owner`. A
-    /// plan keeps records alive, so instead of waiting for memory it is dropped and made again. The
-    /// job itself reserves or drops it, because this task may not run again for a long time.
+    /// Plans a read on the broker's thread, and reserves the memory for the read in `owner`.
+    ///
+    /// A plan keeps records alive, so it must not wait for memory: it is dropped, and made again
+    /// once the memory is reserved. The job on the broker's thread makes that decision, because the
+    /// request's task may not run again for a long time.
     ///
     /// # Errors
     /// Returns [`CloseConnection`] if the broker has stopped, or the request may not wait.
@@ -359,7 +377,7 @@ impl ApiCall {
         let memory: &Reservation = (**owner).borrow();
         let plan = Arc::new(plan);
         let held_bytes = memory.bytes();
-        // The rest is for what only the read reveals, such as its aborted transactions.
+        // The last quarter is for what only the read reveals, such as its aborted transactions.
         let max_bytes = memory.max_growth_bytes() / 4 * 3;
         loop {
             let plan = Arc::clone(&plan);
@@ -385,8 +403,18 @@ impl ApiCall {
     /// large requests the next time that it yields. Returns whether the request is large.
     pub fn expect_elements(&self, elements: usize) -> bool {
         if elements > MAX_SMALL_ELEMENTS {
-            self.scope.is_large.store(true, Ordering::Relaxed);
+            self.mark_large();
         }
+        self.is_large()
+    }
+
+    /// Announces work that grows with the broker's state, which makes the request large.
+    pub(super) fn mark_large(&self) {
+        self.scope.is_large.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether the request runs on the runtime for large requests.
+    pub(super) fn is_large(&self) -> bool {
         self.scope.is_large.load(Ordering::Relaxed)
     }
 
@@ -432,7 +460,7 @@ impl ApiCall {
         &self,
         handler: fn(&ClusterView, &Q, &RequestContext) -> Q::Response,
     ) -> HandlerFuture<'_> {
-        self.expect_elements(usize::MAX);
+        self.mark_large();
         self.run_metadata_read(handler)
     }
 
@@ -544,21 +572,24 @@ impl ApiCall {
                 |request: &Q, error| Q::for_version(request.error_response(error), version);
             let group = GroupId(request.group().map(|id| copy_str(id)).unwrap_or_default());
             let id = group.clone();
-            let with_load_id = move |coordinator: &mut CoordinatorContext<'_>,
-                                     request: &_,
-                                     context: &RequestContext| {
+            let start = move |coordinator: &mut CoordinatorContext<'_>,
+                              request: &_,
+                              context: &RequestContext| {
                 let mut pending = handler(coordinator, request, context)?;
                 let is_ready = !pending.is_empty();
                 if is_ready && let Ok(response) = pending.try_recv() {
                     pending = groups::ready_response(context.reserve_response(response)?);
                 }
-                Ok((pending, is_ready, coordinator.group(&id)?.shard.id))
+                let load_id = coordinator.group(&id)?.shard.id;
+                Ok(StartedRebalance { pending, is_ready, load_id })
             };
-            let started = with_coordinator_timeout(call.invoke_coordinator(&request, with_load_id));
-            let (pending, is_ready, load_id) = match started.await {
+            let started = with_coordinator_timeout(call.invoke_coordinator(&request, start));
+            let StartedRebalance { pending, is_ready, load_id } = match started.await {
                 Ok(started) => started,
                 Err(error) => return call.encode_response(error_response(&request, error)).await,
             };
+
+            // Encode both possible errors now, so that the request can be freed before the wait.
             let framer = call.response_framer();
             let [moved, unavailable] =
                 [ResponseError::NotCoordinator, ResponseError::CoordinatorNotAvailable]
@@ -569,14 +600,19 @@ impl ApiCall {
                 let moved_bytes: usize = moved.iter().flatten().map(Response::memory_bytes).sum();
                 scope.memory.resize(super::frame_memory_bytes(group.len() + moved_bytes));
             }
-            let blocked = scope.memory.account().blocked(BlockedOn::Client); // Later requests wait behind this one.
+
+            // Later requests on the connection wait behind this request.
+            let blocked = scope.memory.account().blocked(BlockedOn::Client);
             let response = tokio::select! {
                 response = pending => response,
                 () = server.wait_for_shutdown() => return Ok(None),
             };
             drop(blocked);
             scope.authorization.restart_grace_period();
-            let Ok(response) = response.map(|it| Q::for_version(it, version)) else { return moved };
+            let Ok(response) = response.map(|response| Q::for_version(response, version)) else {
+                return moved;
+            };
+
             // The rebalance has completed only in memory. Respond once its write is applied, and
             // only if the shard was not unloaded or reloaded in the meantime.
             let written = server
@@ -718,11 +754,11 @@ impl ResponseFramer {
 
     /// Starts a frame with capacity for a body of `body_bytes` bytes.
     pub fn write_header(self, is_flexible: bool, body_bytes: usize) -> BytesMut {
-        let mut out = BytesMut::with_capacity(body_bytes + 16);
-        out.put_i32(0);
+        let mut out = BytesMut::with_capacity(body_bytes + MAX_RESPONSE_HEADER_BYTES);
+        out.put_i32(0); // The length, which `finish` fills in.
         out.put_i32(self.correlation_id);
         if is_flexible {
-            out.put_u8(0);
+            out.put_u8(0); // No tagged fields.
         }
         out
     }
@@ -737,9 +773,9 @@ impl ResponseFramer {
         errors: ResponseErrors,
     ) -> ResponseResult {
         let size_bytes = head.len() + rest.iter().map(FramePart::size_bytes).sum::<usize>();
-        let length = i32::try_from(size_bytes - 4)
+        let length = i32::try_from(size_bytes - LENGTH_PREFIX_BYTES)
             .map_err(|_| CloseConnection("response size exceeds 2 GiB".into()))?;
-        head[..4].copy_from_slice(&length.to_be_bytes());
+        head[..LENGTH_PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
         let frame = iter::once(FramePart::Bytes(head.freeze())).chain(rest).collect();
         Ok(Some(Response { frame, size_bytes, errors }))
     }

@@ -112,7 +112,8 @@ response_bodies! {
     OffsetCommitResponse: topics.partitions.error_code;
     OffsetDeleteResponse: error_code, topics.partitions.error_code;
     OffsetFetchResponse:
-        error_code, groups.error_code, topics.partitions.error_code, groups.topics.partitions.error_code;
+        error_code, groups.error_code, topics.partitions.error_code,
+        groups.topics.partitions.error_code;
     OffsetForLeaderEpochResponse: topics.partitions.error_code;
     ProduceResponse: responses.partition_responses.error_code;
     PushTelemetryResponse: error_code;

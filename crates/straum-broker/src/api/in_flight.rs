@@ -30,13 +30,14 @@ pub struct InFlight {
 }
 
 impl InFlight {
-    /// Completes the request. Afterward its memory covers only the response.
+    /// Completes the request. Afterward the request's memory covers only the response.
     ///
     /// # Errors
     /// Returns [`CloseConnection`] if no response is possible.
     pub async fn respond(self, server: &Arc<ServerState>) -> ResponseResult {
         let Self { scope, mut response } = self;
-        // All other requests have only waited for earlier ones so far, and are authorized from now on.
+        // Only `Produce` takes effect before this point. Any other request has merely waited for
+        // earlier requests, so its authorization counts from now.
         if scope.api_key != ApiKey::Produce as i16 {
             scope.authorization.restart_grace_period();
         }
@@ -47,17 +48,20 @@ impl InFlight {
                 .map(Ok),
         });
         let result = match while_small.await {
-            Ok(result) => (result, drop(response)).0,
+            Ok(result) => {
+                drop(response); // Frees the request before its memory is released below.
+                result
+            }
             Err(runtime) => Box::pin(run_on(runtime, server, &scope, response)).await,
         };
+
         if let Ok(Some(response)) = &result {
             server.report_errors(&scope, &response.errors);
             // Batches on disk may be larger than expected, and are not read until this is reserved.
             let memory = &scope.memory;
             let bytes = response.memory_bytes();
-            memory
-                .grow(bytes.saturating_sub(memory.bytes()).min(memory.max_growth_bytes()))
-                .await?;
+            let missing_bytes = bytes.saturating_sub(memory.bytes());
+            memory.grow(missing_bytes.min(memory.max_growth_bytes())).await?;
             memory.resize(bytes);
         }
         result

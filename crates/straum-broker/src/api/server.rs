@@ -40,7 +40,8 @@ pub struct ServerState {
     /// The runtime for large requests. Without one, they run on their connection's task, and delay
     /// the other connections of that thread.
     pub large_requests: Option<Handle>,
-    /// Held to compile a subscription's pattern there, so that those occupy only one thread.
+    /// Held while a subscription's pattern is compiled on the runtime for large requests, so that
+    /// patterns occupy only one of its threads.
     pub(super) pattern_turn: FairLock,
     /// The SASL authentication state.
     pub auth: Authenticator,
@@ -79,7 +80,7 @@ impl ServerState {
         }
     }
 
-    /// Counts the errors in the response to a request, and logs those that are denials.
+    /// Counts the errors in the response to a request, and logs the denials among them.
     pub(super) fn report_errors(&self, request: &RequestScope, errors: &ResponseErrors) {
         let errors = errors.as_slice();
         if errors.is_empty() {

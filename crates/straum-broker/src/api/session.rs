@@ -69,8 +69,8 @@ pub struct Session {
     pub connection_state: Arc<ConnectionState>,
     /// The connection's id.
     pub connection: ConnectionId,
-    /// When the connection last had no more to read, and then received a request. The requests since
-    /// then may all have been waiting for that long.
+    /// When the first request arrived after the connection was last idle. Any request since then
+    /// may have been waiting in the socket's buffer from that time on.
     pub busy_since: Instant,
     /// The inter-broker connection state, if the client is another broker.
     pub peer: Option<PeerSession>,
@@ -117,8 +117,8 @@ impl Session {
         self.peer.as_ref().is_some_and(|peer| !peer.is_first_message())
     }
 
-    /// Returns the hash of the user who is charged for this connection's CPU time. A broker does
-    /// not share it with the anonymous clients on its host.
+    /// Returns the hash of the user who is charged for this connection's CPU time. A broker's hash
+    /// differs from that of the anonymous clients on its host.
     pub fn user_hash(&self) -> u64 {
         self.client.user_hash() ^ u64::from(self.is_broker())
     }

@@ -15,6 +15,9 @@ use crate::broker::Broker;
 use crate::broker::coordination::CoordinatorContext;
 use crate::broker::jobs::{RequestScope, TIME_SLICE};
 
+/// The memory for each byte of a message's encoding: about three bytes decoded, and one encoded.
+const MEMORY_PER_ENCODED_BYTE: usize = 4;
+
 /// A result whose memory is charged to its request.
 pub(super) trait Weighed: Send + 'static {
     /// Returns the memory of this value and of its encoding, in bytes. `version` is the newest of
@@ -24,17 +27,19 @@ pub(super) trait Weighed: Send + 'static {
 
 impl<T: Encodable + Send + 'static> Weighed for T {
     fn memory_bytes(&self, version: i16) -> usize {
-        // In memory, a message takes about three times its encoded size.
-        size_of::<T>() + 4 * self.compute_size(version).unwrap_or(0)
+        size_of::<T>() + MEMORY_PER_ENCODED_BYTE * self.compute_size(version).unwrap_or(0)
     }
 }
 
 /// A result that is not part of a response, and the memory that it owns, in bytes.
-pub(super) struct Owning<T>(pub(super) T, pub(super) usize);
+pub(super) struct Owning<T> {
+    pub(super) value: T,
+    pub(super) bytes: usize,
+}
 
 impl<T: Send + 'static> Weighed for Owning<T> {
     fn memory_bytes(&self, _: i16) -> usize {
-        self.1
+        self.bytes
     }
 }
 
@@ -93,7 +98,8 @@ impl<I, T: Weighed, F> SlicedRead<I, T, F> {
         let memory = &self.scope.memory;
         call.expect_elements(memory.bytes() / BYTES_PER_ELEMENT);
         if self.missing_bytes > 0 {
-            // Requests that wait for one output at a time neither finish nor count as deadlocked.
+            // Reserve ahead. Requests that each wait for one output at a time would neither finish
+            // nor count as deadlocked.
             let step_bytes = (memory.bytes() / 4).min(memory.max_growth_bytes() / 2);
             let bytes = std::mem::take(&mut self.missing_bytes).max(step_bytes);
             call.reserve(bytes).await?;
@@ -105,6 +111,8 @@ impl<I, T: Weighed, F> SlicedRead<I, T, F> {
 
 /// The size of a page of a list, in bytes: its ids, plus [`ENTRY_BYTES`] for each.
 const PAGE_BYTES: usize = 256 * 1024;
+
+/// The memory of a list's entry without its id, in bytes.
 const ENTRY_BYTES: usize = 256;
 
 /// Copies one page of a list that is ordered by id.
@@ -129,7 +137,7 @@ impl ApiCall {
         read_page: impl Fn(Option<String>) -> F,
         mut keep: impl FnMut(&str, &T) -> bool,
     ) -> Result<Vec<(String, T)>, E> {
-        self.expect_elements(usize::MAX);
+        self.mark_large();
         self.reserve(PAGE_BYTES).await?;
         let mut kept = Vec::new();
         let mut last_id = None;

@@ -12,12 +12,12 @@ use crate::metadata::client_quotas::{QuotaKind, ResolvedQuota};
 use crate::metadata::clients::CONSOLE_LISTENER;
 use crate::metadata::image::MetadataImage;
 
-/// The burst of byte rates. With Kafka's ten seconds, a producer that runs for half a minute exceeds
-/// its quota by a fifth.
+/// The burst of byte rates. With Kafka's burst of ten seconds, a producer that runs for half a
+/// minute exceeds its quota by a fifth.
 const BYTE_BURST: Duration = Duration::from_secs(1);
 
-/// How much of a quota one fetch may take while other consumers wait. It is short, so that the turns
-/// of 16 consumers fit in the queue.
+/// How much of a quota's time one fetch may take while other consumers wait. The time is short, so
+/// that the turns of 16 consumers fit in the queue.
 const CONTENDED_FETCH: Duration = Duration::from_millis(125);
 
 /// The burst of the mutation rate, as in Kafka (`controller.quota.window.num`).
@@ -71,7 +71,8 @@ impl<'a> Quota<'a> {
         if time.is_zero() {
             return 0;
         }
-        // The console's connections last for one call, and no limit counts those that linger.
+        // A muted connection lingers after its client has closed it. The console opens a
+        // connection for each call, and no connection limit applies to the console.
         if self.call.context.client.listener != CONSOLE_LISTENER {
             self.call.context.connection_state.mute.extend(time);
         }

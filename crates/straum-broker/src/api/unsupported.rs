@@ -15,7 +15,8 @@ macro_rules! unsupported_response {
         match ApiKey::try_from($call.key) {
             Ok(key) if !is_valid_version(key, $call.context.version) => None,
             $(Ok(ApiKey::$key) => {
-                let response = messages::$response::default().with_error_code(UnsupportedVersion.code());
+                let response = messages::$response::default();
+                let response = response.with_error_code(UnsupportedVersion.code());
                 Some($call.response_framer().encode(&response))
             })*
             _ => None,
@@ -46,7 +47,7 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
     if call.key == ApiKey::ApiVersions as i16 {
         return Ok(ready_response(api_versions::unsupported_version_response(call)));
     }
-    if call.key == ApiKey::Produce as i16 && (0..3).contains(&version) {
+    if call.key == ApiKey::Produce as i16 && produce::legacy::VERSIONS.contains(&version) {
         return produce::legacy::handle(call).await;
     }
     if let Some(response) = error_response(call) {

@@ -1,6 +1,12 @@
-//! Converts strings and numbers to the types of Kafka's responses.
+//! The values of Kafka's responses: conversions of strings and numbers, and the leader epoch.
 
 use kafka_protocol::protocol::StrBytes;
+
+/// The leader epoch of every partition. Any broker serves any partition, so it never changes.
+pub(super) const LEADER_EPOCH: i32 = 0;
+
+/// Kafka's value for a leader epoch that is not known.
+pub(super) const NO_LEADER_EPOCH: i32 = -1;
 
 /// The maximum length of an error message, in bytes. It may quote the client's input.
 const MAX_MESSAGE_BYTES: usize = 1_000;

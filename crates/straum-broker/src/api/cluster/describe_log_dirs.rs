@@ -21,7 +21,7 @@ pub(crate) async fn handle(
     call: ApiCall,
     request: DescribeLogDirsRequest,
 ) -> Result<DescribeLogDirsResponse, CloseConnection> {
-    call.expect_elements(usize::MAX); // It visits every topic.
+    call.mark_large(); // It visits every topic.
     let image = call.read_barrier().await?;
     let authorizer = call.context.authorizer(&image);
     let all_topics: Vec<_> = match authorizer.all_topics() {

@@ -30,13 +30,14 @@ pub(crate) async fn handle(
         let bytes = snapshot
             .as_ref()
             .map_or_else(|failure| failure.reason.len(), |group| group.memory_bytes());
-        Owning((id.clone(), snapshot), 2 * size_of::<DescribedGroup>() + bytes)
+        Owning { value: (id.clone(), snapshot), bytes: 2 * size_of::<DescribedGroup>() + bytes }
     });
     let snapshots = snapshots.await?;
+
     let image = call.server.broker.image();
     tokio::task::yield_now().await; // A large request moves to its runtime here.
     let mut groups = Vec::with_capacity(snapshots.len());
-    for Owning((id, snapshot), _) in snapshots {
+    for Owning { value: (id, snapshot), .. } in snapshots {
         call.reserve(snapshot.as_ref().map_or(0, |group| group.description_bytes(&image))).await?;
         let authorizer = call.context.authorizer(&image);
         let described = snapshot.and_then(|snapshot| {

@@ -37,7 +37,7 @@ pub(crate) async fn handle(
             return Ok(request.error_response(error));
         }
         drop(image);
-        call.expect_elements(usize::MAX);
+        call.mark_large();
         let _turn = call.server.pattern_turn.lock(call.context.client.user_hash()).await;
         tokio::task::yield_now().await;
         validity = compile_nfa(pattern, usize::MAX)

@@ -87,7 +87,7 @@ async fn fetch_groups(
     let mut listed = call.read_each(unlisted, committed_partitions).await?.into_iter();
     let mut reads = Vec::new();
     for mut group in groups {
-        let topics = group.topics.take().or_else(|| Some(listed.next()?.0)).unwrap_or_default();
+        let topics = group.topics.take().or_else(|| Some(listed.next()?.value)).unwrap_or_default();
         reads.extend(
             split(topics).into_iter().map(|topics| group.clone().with_topics(Some(topics))),
         );
@@ -257,5 +257,5 @@ fn committed_partitions(
         let topic = OffsetFetchRequestTopics::default().with_name(TopicName(to_wire_string(name)));
         topic.with_partition_indexes(partitions)
     });
-    Owning(topics.collect(), bytes)
+    Owning { value: topics.collect(), bytes }
 }

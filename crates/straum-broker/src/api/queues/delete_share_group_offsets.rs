@@ -84,10 +84,12 @@ async fn find_started_logs(
     for topic in topics {
         logs.push((id.clone(), topic.logs.iter().map(ToString::to_string).collect()));
     }
-    let read = call.read_each_partition(logs.into_iter(), |broker, _, id, log: &String| {
-        Owning(broker.engine().share_partition(id, log).map(|_| log.clone()), 0)
+    let read = call.read_each_partition(logs.into_iter(), |broker, _, id, log: &String| Owning {
+        value: broker.engine().share_partition(id, log).map(|_| log.clone()),
+        bytes: 0,
     });
-    let topics = read.await?.map(|(_, logs)| logs.into_iter().filter_map(|it| it.0).collect());
+    let topics =
+        read.await?.map(|(_, logs)| logs.into_iter().filter_map(|log| log.value).collect());
     Ok(topics.collect())
 }
 

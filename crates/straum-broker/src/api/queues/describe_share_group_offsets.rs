@@ -72,10 +72,10 @@ async fn read_groups(
             TOPIC_BYTES + 2 * name.len() + indexes.len() * PARTITION_BYTES
         };
         let bytes = selected.iter().flatten().map(topic_bytes).sum();
-        Owning(selected, bytes)
+        Owning { value: selected, bytes }
     });
     let mut topics = Vec::new();
-    for (position, Owning(selected, _)) in selections.await?.into_iter().enumerate() {
+    for (position, Owning { value: selected, .. }) in selections.await?.into_iter().enumerate() {
         groups[position].error_code = to_error_code(&selected);
         for (name, indexes) in selected.unwrap_or_default() {
             topics.push(((position, groups[position].group_id.clone(), name), indexes));
@@ -83,13 +83,13 @@ async fn read_groups(
     }
     let read = call.read_each_partition(topics.into_iter(), |broker, context, key, index| {
         let (_, group, topic) = key;
-        Owning(read_partition(broker, context, group, (topic, *index)), 0)
+        Owning { value: read_partition(broker, context, group, (topic, *index)), bytes: 0 }
     });
     let topics = read.await?;
     let authorizer = call.context.authorizer(&image);
     for ((position, _, name), partitions) in topics {
         let id = authorizer.topic(&name).map(|topic| topic.id).unwrap_or_default();
-        let partitions = partitions.into_iter().map(|Owning(partition, _)| partition).collect();
+        let partitions = partitions.into_iter().map(|partition| partition.value).collect();
         let topic = TopicOffsets::default().with_topic_name(name).with_topic_id(id);
         groups[position].topics.push(topic.with_partitions(partitions));
     }

@@ -93,7 +93,7 @@ async fn truncate_partition(
         batch.push(&Command::Truncate { log, before });
         Ok((batch, ()))
     };
-    match admin.propose_with_outcomes(plan).await?.1[..] {
+    match admin.propose_with_outcomes(plan).await?.outcomes[..] {
         [Outcome::Truncated(start)] => Ok(old_start..start),
         _ => Ok(0..0), // Nothing was ever appended.
     }

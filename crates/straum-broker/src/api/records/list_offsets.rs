@@ -24,7 +24,7 @@ use crate::api::duplicates::find_duplicates;
 use crate::api::records::READ_COMMITTED;
 use crate::api::records::decompression::run_decompression;
 use crate::api::slices::Owning;
-use crate::api::wire::saturating_i64;
+use crate::api::wire::{LEADER_EPOCH, saturating_i64};
 use crate::broker::Broker;
 use crate::broker::handle::run_blocking;
 use crate::limits::memory::READ_THREAD_BYTES;
@@ -98,7 +98,7 @@ pub(crate) async fn handle(
             result => result.and_then(|()| authorizer.log_name(topic, index)),
         };
         let lookup = match log {
-            Ok(_) if partition.current_leader_epoch > 0 => {
+            Ok(_) if partition.current_leader_epoch > LEADER_EPOCH => {
                 OffsetOrSearch::Resolved(Err(ResponseError::UnknownLeaderEpoch))
             }
             Ok(_) if partition.current_leader_epoch < -1 => {
@@ -107,7 +107,7 @@ pub(crate) async fn handle(
             Ok(log) => plan_lookup(broker, log, partition.timestamp, is_read_committed),
             Err(error) => OffsetOrSearch::Resolved(Err(error)),
         };
-        Owning((index, lookup), 0)
+        Owning { value: (index, lookup), bytes: 0 }
     };
     call.read_barrier().await?;
     // Once this read resolves, the records it saw are durable, so local reads can find them.
@@ -115,7 +115,7 @@ pub(crate) async fn handle(
     let mut topics = Vec::new();
     for (name, partitions) in call.read_each_partition(queries, plan).await? {
         let mut responses = Vec::new();
-        for Owning((index, lookup), _) in partitions {
+        for Owning { value: (index, lookup), .. } in partitions {
             let partition = |log| SearchedPartition { topic: &name, index, log };
             let found = match lookup {
                 OffsetOrSearch::Resolved(found) => found,

@@ -10,7 +10,7 @@ use kafka_protocol::messages::{
 };
 
 use crate::api::call::{ApiCall, CloseConnection, RequestContext};
-use crate::api::wire::saturating_i64;
+use crate::api::wire::{LEADER_EPOCH, saturating_i64};
 use crate::broker::Broker;
 
 pub(crate) async fn handle(
@@ -37,12 +37,12 @@ fn epoch_end_offset(
         Ok(log) => log,
         Err(error) => return response.with_error_code(error.code()),
     };
-    if requested.current_leader_epoch > 0 {
+    if requested.current_leader_epoch > LEADER_EPOCH {
         return response.with_error_code(ResponseError::UnknownLeaderEpoch.code());
     }
-    if requested.leader_epoch != 0 {
+    if requested.leader_epoch != LEADER_EPOCH {
         return response; // No other epoch exists. The fields default to -1.
     }
     let high_watermark = broker.engine().bounds(log).map_or(0, |bounds| bounds.high_watermark);
-    response.with_leader_epoch(0).with_end_offset(saturating_i64(high_watermark))
+    response.with_leader_epoch(LEADER_EPOCH).with_end_offset(saturating_i64(high_watermark))
 }

@@ -229,7 +229,7 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
     // Consumers of the other topics must not wait for the upload.
     let diskless: Vec<_> =
         topics.extract_if(.., |(_, partitions)| is_diskless(partitions)).collect();
-    let (proposed, further) = if call.expect_elements(0) {
+    let (proposed, further) = if call.is_large() {
         // The jobs of a large request may wait long for their turn, and must not hold up others.
         let writes =
             [(topics, false), (diskless, true)].into_iter().flat_map(|(topics, is_diskless)| {

@@ -11,7 +11,7 @@ use kafka_protocol::messages::{
 
 use super::replicas::replica_ids;
 use crate::api::call::{ClusterView, RequestContext};
-use crate::api::wire::to_wire_string;
+use crate::api::wire::{LEADER_EPOCH, to_wire_string};
 use crate::auth::authorizer::Authorizer;
 use crate::metadata::acls::Resource;
 use crate::metadata::nodes::Node;
@@ -97,7 +97,7 @@ fn describe_topic(
         DescribeTopicPartitionsResponsePartition::default()
             .with_partition_index(partition)
             .with_leader_id(replicas.first().copied().unwrap_or(BrokerId(-1)))
-            .with_leader_epoch(0)
+            .with_leader_epoch(LEADER_EPOCH)
             .with_replica_nodes(replicas.clone())
             .with_isr_nodes(replicas)
             .with_eligible_leader_replicas(Some(Vec::new())) // The Java client fails on null.

@@ -20,7 +20,7 @@ use crate::api::admin::{
 };
 use crate::api::call::{ApiCall, CloseConnection, ClusterView, RequestContext, ResponseResult};
 use crate::api::errors::ApiError;
-use crate::api::wire::to_wire_string;
+use crate::api::wire::{LEADER_EPOCH, to_wire_string};
 use crate::auth::authorizer::Authorizer;
 use crate::metadata::acls::Resource;
 use crate::metadata::configs::TopicConfigs;
@@ -228,7 +228,7 @@ fn describe_topic(nodes: &[Node], topic: &Topic) -> MetadataResponseTopic {
         MetadataResponsePartition::default()
             .with_partition_index(partition)
             .with_leader_id(replicas.first().copied().unwrap_or(BrokerId(-1)))
-            .with_leader_epoch(0)
+            .with_leader_epoch(LEADER_EPOCH)
             .with_replica_nodes(replicas.clone())
             .with_isr_nodes(replicas)
     };

@@ -27,9 +27,9 @@ pub(crate) async fn handle(
     let states = call.read_each(distinct(request.transactional_ids), |broker, context, id| {
         let state = describe_transaction(broker, context, id);
         let bytes = state.memory_bytes(context.newest_version) + state.topics.len() * TOPIC_BYTES;
-        Owning(state, bytes)
+        Owning { value: state, bytes }
     });
-    let states = states.await?.into_iter().map(|Owning(state, _)| state).collect();
+    let states = states.await?.into_iter().map(|state| state.value).collect();
     Ok(DescribeTransactionsResponse::default().with_transaction_states(states))
 }
 

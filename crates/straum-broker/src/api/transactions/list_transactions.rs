@@ -33,7 +33,7 @@ pub(crate) async fn handle(
     call: ApiCall,
     request: ListTransactionsRequest,
 ) -> Result<ListTransactionsResponse, CloseConnection> {
-    call.expect_elements(usize::MAX);
+    call.mark_large();
     call.read_barrier().await?;
     let response = ListTransactionsResponse::default();
     let pattern = request.transactional_id_pattern.as_deref().filter(|pattern| !pattern.is_empty());

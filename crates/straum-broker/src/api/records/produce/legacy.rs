@@ -2,6 +2,8 @@
 //! As in Kafka, these versions are still advertised, because librdkafka disables compression
 //! otherwise.
 
+use std::ops::Range;
+
 use bytes::BufMut;
 use kafka_protocol::error::ResponseError;
 use straum_protocol::schema;
@@ -10,6 +12,9 @@ use straum_protocol::schemas::PRODUCE;
 use crate::api::call::{ApiCall, CloseConnection, PendingResponse, ResponseFramer, ready_response};
 use crate::api::error_codes::ResponseErrors;
 use crate::api::table::NEVER_FLEXIBLE;
+
+/// The versions that use the old message formats.
+pub(crate) const VERSIONS: Range<i16> = 0..3;
 
 /// The memory for the response to one partition, in bytes.
 const PARTITION_BYTES: usize = 48;
