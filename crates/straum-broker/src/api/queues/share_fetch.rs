@@ -37,7 +37,9 @@ use crate::api::errors::to_error_code;
 use crate::api::records::decompression::run_decompression;
 use crate::api::records::fetch::{MAX_FETCH_BYTES, MAX_WAIT, MIN_FETCH_BYTES};
 use crate::api::records::remote_prefetch;
-use crate::api::records::transactional_read::{ABORTED_BYTES, TransactionalReadPlan};
+use crate::api::records::transactional_read::{
+    ABORTED_BYTES, RecordsAndAborted, TransactionalReadPlan,
+};
 use crate::api::throttle::Quota;
 use crate::api::write_batch::size_limited_write_batch;
 use crate::auth::authorizer::Authorizer;
@@ -876,7 +878,7 @@ async fn read_and_select(
     let scope = Arc::clone(&call.scope);
     let fetch = move || read.fetch(&scope.memory);
     let fetched = if needs_io { run_blocking(fetch).await? } else { fetch() };
-    let (payloads, aborted) = match fetched {
+    let RecordsAndAborted { records: payloads, aborted } = match fetched {
         Ok(Some(fetched)) => fetched,
         Ok(None) => {
             memory.resize(held_bytes);

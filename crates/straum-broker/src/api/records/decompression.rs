@@ -37,13 +37,15 @@ pub async fn run_decompression<T: Send + 'static>(
     loop {
         limit_bytes = (GROWTH * limit_bytes).clamp(MIN_LIMIT_BYTES, max_bytes);
         memory.grow(BUFFERS * limit_bytes).await?;
-        // The memory is released only when the work ends, even if its connection is evicted.
         let work = Arc::clone(&work);
+        // Dropping `requester` with the request cancels the work. The memory is released only when
+        // the work ends, even if its connection is evicted.
         let requester = Arc::new(());
         let decompressor = Decompressor::new(limit_bytes).cancel_with(&requester);
         let attempt = run_blocking(move || (work(&decompressor), decompressor.has_hit_limit()));
         let (output, has_hit_limit) = attempt.await?;
         memory.resize(held_bytes);
+
         if has_hit_limit && limit_bytes == max_bytes {
             tracing::warn!(
                 limit_bytes,

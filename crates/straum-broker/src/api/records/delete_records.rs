@@ -26,7 +26,8 @@ pub(crate) async fn handle(
     call: ApiCall,
     request: DeleteRecordsRequest,
 ) -> Result<DeleteRecordsResponse, CloseConnection> {
-    let (call, admin) = (&call, &AdminOperation::start(&call, request.timeout_ms).await?);
+    let call = &call;
+    let admin = &AdminOperation::start(call, request.timeout_ms).await?;
     let mut truncations = Vec::new();
     for topic in &request.topics {
         for partition in &topic.partitions {
@@ -45,6 +46,7 @@ pub(crate) async fn handle(
             });
         }
     }
+
     let mut results = run_concurrently(call, truncations).await?.into_iter();
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().zip(&mut results).map(|(partition, start)| {
@@ -75,9 +77,11 @@ async fn truncate_partition(
     let bounds =
         call.server.broker.read_local(move |broker| broker.engine().bounds(&log_name)).await;
     let bounds = bounds.map_err(|_| ApiError::from(ResponseError::RequestTimedOut))?;
-    // The log's end may include records that were produced after a revocation.
+    // Authorize again: the log's end may include records that were produced after a revocation.
     truncatable_log_name(call, &call.server.broker.image(), topic, requested.partition_index)?;
-    let (old_start, end) = bounds.map_or((0, 0), |it| (it.start_offset, it.next_offset));
+
+    let old_start = bounds.map_or(0, |bounds| bounds.start_offset);
+    let end = bounds.map_or(0, |bounds| bounds.next_offset);
     let before = if requested.offset == HIGH_WATERMARK {
         Some(end)
     } else {
@@ -85,9 +89,11 @@ async fn truncate_partition(
     };
     let before = before.filter(|before| *before <= end);
     let before = before.ok_or_else(|| ApiError::from(ResponseError::OffsetOutOfRange))?;
+
     let plan = |image: &MetadataImage| -> Result<(WriteBatch, ()), ApiError> {
         if truncatable_log_name(call, image, topic, requested.partition_index)? != log {
-            return Err(ApiError::from(ResponseError::UnknownTopicOrPartition)); // The topic was recreated.
+            // The topic was recreated.
+            return Err(ApiError::from(ResponseError::UnknownTopicOrPartition));
         }
         let mut batch = image.require_topic_unchanged(topic);
         batch.push(&Command::Truncate { log, before });
@@ -107,8 +113,9 @@ fn truncatable_log_name<'a>(
     partition: i32,
 ) -> Result<&'a str, ApiError> {
     let topic = call.context.authorizer(image).topic(topic)?;
-    let log = topic.log_name(partition).ok_or(ResponseError::UnknownTopicOrPartition);
-    let is_allowed = topic.configs.has_delete_policy();
-    log.and_then(|log| is_allowed.then_some(log).ok_or(ResponseError::PolicyViolation))
-        .map_err(ApiError::from)
+    let log = topic.log_name(partition).ok_or(ResponseError::UnknownTopicOrPartition)?;
+    if !topic.configs.has_delete_policy() {
+        return Err(ApiError::from(ResponseError::PolicyViolation));
+    }
+    Ok(log)
 }

@@ -29,8 +29,9 @@ pub(crate) async fn handle(
     let describe = |broker: &Broker, context: &RequestContext, topic: &TopicName, index: &i32| {
         let response = PartitionResponse::default().with_partition_index(*index);
         let topic = context.authorizer(broker.image()).topic_with_valid_name(topic);
-        match topic.and_then(|it| it.log_name(*index).ok_or(ResponseError::UnknownTopicOrPartition))
-        {
+        let log = topic
+            .and_then(|topic| topic.log_name(*index).ok_or(ResponseError::UnknownTopicOrPartition));
+        match log {
             Ok(log) => response.with_active_producers(
                 broker
                     .engine()

@@ -118,7 +118,9 @@ struct FetchPlan {
     fetch: Arc<Fetch>,
     /// The planned topics. The last one may be incomplete.
     topics: Vec<TopicFetchResult<TransactionalReadPlan>>,
-    share_bytes: usize,
+    /// The portion of the clients' memory that this request may use, in bytes.
+    portion_bytes: usize,
+    /// The size limit of the response's records, in bytes.
     max_bytes: u64,
     budget: ReadBudget,
     /// The number of partitions to read from object storage at once.
@@ -129,9 +131,16 @@ struct FetchPlan {
     is_unconfirmed: bool,
     /// The delayed fetch to wait for, as long as there are too few records.
     delayed: Option<Arc<DelayedFetch>>,
-    /// The memory that is reserved for the records, and that they need, in bytes.
+    /// The memory that is reserved for the records, in bytes.
     reserved_bytes: usize,
+    /// The memory that the records need, in bytes.
     needed_bytes: usize,
+}
+
+/// A partition of a request, as indexes into the request's lists.
+struct RequestPosition {
+    topic: usize,
+    partition: usize,
 }
 
 pub(crate) fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection> {
@@ -148,6 +157,7 @@ async fn respond(call: ApiCall, mut request: FetchRequest, deadline: Instant) ->
     if call.expect_elements(size.elements) {
         tokio::task::yield_now().await;
     }
+
     let mut session = match call.server.fetch_sessions.check_out(&request, &call.context, size) {
         Ok(session) => session,
         Err(error) => {
@@ -159,6 +169,7 @@ async fn respond(call: ApiCall, mut request: FetchRequest, deadline: Instant) ->
     } else {
         drop_repeated_partitions(&mut request);
     }
+
     let image = call.fresh_image().await?;
     request.max_bytes =
         request.max_bytes.min(image.broker_configs().fetch_max_bytes().unwrap_or(i32::MAX));
@@ -166,6 +177,7 @@ async fn respond(call: ApiCall, mut request: FetchRequest, deadline: Instant) ->
     let has_quotas = !image.client_quotas().is_empty();
     let moved = find_moved_partitions(&call, &image, &request);
     drop(image); // The request may wait long.
+
     let context = call.context.clone();
     let scope = Arc::clone(&call.scope);
     let fetch = Arc::new(Fetch { request, context, moved, scope });
@@ -186,11 +198,11 @@ async fn plan_and_wait(
     let memory = &call.scope.memory;
     let mut may_wait = true;
     let mut is_linearizable = false;
-    let mut share_bytes = None;
+    let mut portion_bytes = None;
     let mut reserved_bytes = 0;
     loop {
-        let share = share_bytes.take().unwrap_or_else(|| memory.fair_share_bytes());
-        let mut plan = FetchPlan::new(fetch, may_wait, share);
+        let portion = portion_bytes.take().unwrap_or_else(|| memory.fair_share_bytes());
+        let mut plan = FetchPlan::new(fetch, may_wait, portion);
         plan.reserved_bytes = mem::take(&mut reserved_bytes);
         plan = plan_next(call, plan, is_linearizable).await?;
         while !plan.is_complete() && !plan.lacks_memory() {
@@ -201,22 +213,24 @@ async fn plan_and_wait(
             Box::pin(call.read_barrier()).await?;
             is_linearizable = true;
         } else if plan.lacks_memory() {
-            share_bytes = Some(plan.share_bytes);
+            portion_bytes = Some(plan.portion_bytes);
             reserved_bytes = plan.needed_bytes;
-            drop(plan); // It would keep records in memory.
+            drop(plan); // A waiting plan would keep records in memory.
             call.reserve(reserved_bytes).await?;
         } else if let Some(delayed) = plan.delayed.take() {
             drop(plan);
             may_wait = wait_for_records(call, &fetch.request, &delayed, deadline).await?;
             is_linearizable = false;
         } else {
+            debug_assert!(plan.is_complete());
             return Ok(plan);
         }
     }
 }
 
-/// Keeps one of each partition, as Kafka does. `max_bytes` limits neither the aborted transactions
-/// that each would list, nor what it would read from storage to learn that a batch does not fit.
+/// Keeps only the first occurrence of each partition, as Kafka does. `max_bytes` would not limit
+/// the cost of the repetitions: each would list its aborted transactions, and read a batch from
+/// storage only to learn that the batch does not fit.
 fn drop_repeated_partitions(request: &mut FetchRequest) {
     if let [topic] = &request.topics[..]
         && topic.partitions.is_sorted_by(|a, b| a.partition < b.partition)
@@ -245,7 +259,8 @@ async fn wait_for_records(
     memory.shrink(unused_bytes);
     let blocked = memory.account().blocked(BlockedOn::LongPoll);
     let may_wait = tokio::select! {
-        // One that was woken while it was planned does not time out.
+        // If the fetch was woken while it was planned, `timeout_at` succeeds even after the
+        // deadline, so the clock decides.
         _ = timeout_at(deadline, delayed.wait()) => Instant::now() < deadline,
         () = memory.account().interrupted() => false,
         () = call.server.wait_for_shutdown() => false,
@@ -265,7 +280,8 @@ async fn plan_next(
             call.server.broker.read_applied(|broker| plan.plan_partitions(broker, broker.image()));
         return Ok(planned.await?);
     }
-    // The published image is durable. A job that waits must not keep it alive once it is replaced.
+    // Plan against the published image, which is durable. The reference is weak, so that a job in
+    // the queue does not keep a replaced image in memory.
     let published = Arc::downgrade(&call.fresh_image().await?);
     let planned = call.server.broker.read_local(move |broker| {
         let published = published.upgrade();
@@ -297,11 +313,11 @@ fn find_moved_partitions(
 
 #[expect(clippy::unnecessary_box_returns, reason = "a plan moves between threads")]
 impl FetchPlan {
-    /// Starts a plan whose records take about `share_bytes` of memory at most.
-    fn new(fetch: &Arc<Fetch>, may_wait: bool, share_bytes: usize) -> Box<Self> {
+    /// Starts a plan whose records take about `portion_bytes` of memory at most.
+    fn new(fetch: &Arc<Fetch>, may_wait: bool, portion_bytes: usize) -> Box<Self> {
         let request = &fetch.request;
         let max_bytes = u64::try_from(request.max_bytes).unwrap_or(0).min(MAX_FETCH_BYTES);
-        let max_bytes = max_bytes.min((share_bytes / 2).max(MIN_FETCH_BYTES) as u64);
+        let max_bytes = max_bytes.min((portion_bytes / 2).max(MIN_FETCH_BYTES) as u64);
         Box::new(Self {
             fetch: Arc::clone(fetch),
             topics: Vec::with_capacity(request.topics.len()),
@@ -311,27 +327,24 @@ impl FetchPlan {
             may_wait: may_wait && request.max_wait_ms > 0,
             is_unconfirmed: false,
             delayed: None,
-            share_bytes,
+            portion_bytes,
             reserved_bytes: 0,
             needed_bytes: 0,
         })
     }
 
-    /// Returns the indexes of the next topic and partition to plan.
-    fn position(&self) -> (usize, usize) {
-        match self.topics.split_last() {
-            Some((last, before))
-                if last.partitions.len()
-                    < self.fetch.request.topics[before.len()].partitions.len() =>
-            {
-                (before.len(), last.partitions.len())
-            }
-            _ => (self.topics.len(), 0),
+    /// Returns the next partition to plan.
+    fn position(&self) -> RequestPosition {
+        if let Some((last, before)) = self.topics.split_last()
+            && last.partitions.len() < self.fetch.request.topics[before.len()].partitions.len()
+        {
+            return RequestPosition { topic: before.len(), partition: last.partitions.len() };
         }
+        RequestPosition { topic: self.topics.len(), partition: 0 }
     }
 
     fn is_complete(&self) -> bool {
-        self.position().0 == self.fetch.request.topics.len()
+        self.position().topic == self.fetch.request.topics.len()
     }
 
     fn lacks_memory(&self) -> bool {
@@ -349,10 +362,11 @@ impl FetchPlan {
             broker.live_nodes(&context.client)
         };
         let authorizer = context.authorizer(image);
+
         let mut logs = Vec::new();
         let mut remaining = MAX_ELEMENTS_PER_JOB;
         while remaining > 0 && !self.is_complete() {
-            let (index, first) = self.position();
+            let RequestPosition { topic: index, partition: first } = self.position();
             let requested = &request.topics[index];
             let topic = find_topic(&authorizer, requested, context.version);
             if first == 0 {
@@ -365,10 +379,8 @@ impl FetchPlan {
             }
             for partition in requested.partitions[first..].iter().take(remaining) {
                 let log = topic.and_then(|topic| {
-                    if moved
-                        .as_ref()
-                        .is_some_and(|it| it.contains(&(topic.id, partition.partition)))
-                    {
+                    let id = (topic.id, partition.partition);
+                    if moved.as_ref().is_some_and(|moved| moved.contains(&id)) {
                         return Err(ResponseError::NotLeaderOrFollower);
                     }
                     topic
@@ -397,12 +409,14 @@ impl FetchPlan {
             }
             remaining = remaining.saturating_sub(1);
         }
+
         if self.missing_bytes() > 0 {
             self.delay(broker, &logs);
         } else {
             self.delayed = None;
         }
-        // Other requests take their turns before this one continues, so it holds nothing uncharged.
+        // Other requests run before this request continues, so the plan must not keep records for
+        // which it has no memory reserved.
         if self.delayed.is_some() && self.is_complete() {
             self.drop_records();
         } else {
@@ -447,21 +461,25 @@ impl FetchPlan {
         let mut excess_bytes = 0;
         for read in self.reads() {
             // Records from storage are copied into the response.
-            bytes +=
-                lossless_cast::<_, usize>(read.records.size_bytes()) << u8::from(read.needs_io());
+            let copies = if read.needs_io() { 2 } else { 1 };
+            bytes += copies * lossless_cast::<_, usize>(read.records.size_bytes());
             bytes += read.search_bytes();
             remote_reads += usize::from(read.is_remote());
             excess_bytes = excess_bytes.max(lossless_cast(read.records.max_excess_bytes()));
         }
+
         if remote_reads == 0 {
-            // The first batch may exceed the limits. A later one is read and copied to learn its size.
+            // The first batch may exceed the limits. In addition, a later batch is read and copied
+            // only to learn its size.
             bytes += 3 * excess_bytes;
         } else {
             bytes = bytes.max(excess_bytes);
             let read_bytes = READ_THREAD_BYTES.max(excess_bytes);
-            self.concurrent_reads = (self.share_bytes / 2 / read_bytes).clamp(1, MAX_REMOTE_READS);
+            self.concurrent_reads =
+                (self.portion_bytes / 2 / read_bytes).clamp(1, MAX_REMOTE_READS);
             bytes += remote_reads.min(self.concurrent_reads) * read_bytes;
         }
+
         let memory = &self.fetch.scope.memory;
         self.needed_bytes = bytes.min(self.reserved_bytes.midpoint(memory.max_growth_bytes()));
         if memory.try_grow(self.needed_bytes.saturating_sub(self.reserved_bytes)) {
@@ -543,7 +561,9 @@ fn plan_partition(
             ..partition
         };
     }
-    let (start, next) = bounds.map_or((0, 0), |bounds| (bounds.start_offset, bounds.next_offset));
+
+    let start = bounds.map_or(0, |bounds| bounds.start_offset);
+    let next = bounds.map_or(0, |bounds| bounds.next_offset);
     let partition = PartitionFetchResult {
         high_watermark: saturating_i64(bounds.map_or(0, |bounds| bounds.high_watermark)),
         last_stable_offset: saturating_i64(bounds.map_or(0, |bounds| bounds.last_stable_offset)),
@@ -558,24 +578,28 @@ fn plan_partition(
     if preferred_replica.is_some() {
         return PartitionFetchResult { preferred_replica, ..partition };
     }
+
     let max_bytes = u64::try_from(requested.partition_max_bytes).unwrap_or(0);
     let end =
         if is_read_committed { partition.last_stable_offset } else { partition.high_watermark };
     let end = end.cast_unsigned();
     let gap_end = (fetch_offset < end).then(|| trailing_gap_end(engine, log, fetch_offset));
-    // Some clients never get past an empty batch. It is skipped if records follow it. Otherwise it
-    // does not count toward `min_bytes`, so that those clients do not fetch it in a busy loop.
+    // Compaction can leave an empty batch, which some clients never get past. That batch is skipped
+    // if records follow it. Otherwise it gets a budget of its own, so that it does not count toward
+    // `min_bytes` and those clients do not fetch it in a busy loop.
     let (fetch_offset, budget) = match gap_end.flatten() {
         None => (fetch_offset, budget),
         Some(gap_end) if gap_end < end => (gap_end, budget),
         Some(_) => (fetch_offset, &mut ReadBudget::new(0, 0)),
     };
-    let (records, aborted) = if is_read_committed {
-        let records = engine.read_committed(log, fetch_offset, max_bytes, budget);
-        (records, engine.aborted_transactions(log, fetch_offset))
+
+    let records = if is_read_committed {
+        engine.read_committed(log, fetch_offset, max_bytes, budget)
     } else {
-        (engine.read(log, fetch_offset, max_bytes, budget), None)
+        engine.read(log, fetch_offset, max_bytes, budget)
     };
+    let aborted =
+        if is_read_committed { engine.aborted_transactions(log, fetch_offset) } else { None };
     let records = records.map(|records| TransactionalReadPlan { records, aborted });
     let is_remote = records.as_ref().is_some_and(TransactionalReadPlan::is_remote);
     PartitionFetchResult { remote_log: is_remote.then(|| log.into()), records, ..partition }
@@ -589,11 +613,13 @@ async fn respond_within_quota(
 ) -> ResponseResult {
     let framer = call.response_framer();
     let quota = Quota::find(call, &call.server.broker.image(), QuotaKind::ConsumerByteRate);
-    // The limits of cold reads add up to far more than a response can hold.
+    // Count only the reads whose size is known. For the others the plan has only their limits,
+    // which add up to far more than a response can hold.
     let known = plan.reads().filter(|read| read.records.is_size_known());
     let bytes = plan.planned_bytes().max(known.map(|read| read.records.size_bytes()).sum());
     if let Some(Err(throttle_time_ms)) = quota.as_ref().map(|quota| quota.admit_fetch(bytes)) {
-        let id = session.map_or(NO_SESSION, |it| it.complete_throttled(&plan.fetch.request));
+        let id =
+            session.map_or(NO_SESSION, |session| session.complete_throttled(&plan.fetch.request));
         let response = FetchResponse::default().with_session_id(id);
         return framer.encode(&response.with_throttle_time_ms(throttle_time_ms));
     }
@@ -654,6 +680,7 @@ async fn read_remote(
         });
     let mut located: Vec<_> = reads.buffer_unordered(concurrency).try_collect().await?;
     located.sort_unstable_by_key(|(index, _)| *index);
+
     let mut located = located.into_iter().map(|(_, partition)| partition);
     let topics = topics.into_iter().zip(counts).map(
         |(TopicFetchResult { name, id, traffic, .. }, count)| TopicFetchResult {
@@ -664,6 +691,7 @@ async fn read_remote(
         },
     );
     let topics: Vec<_> = topics.collect();
+
     for partition in topics.iter().flat_map(|topic| &topic.partitions) {
         let next = partition.records.as_ref().and_then(LocatedPayloads::next_offset);
         if let (Some(log), Some(next)) = (&partition.remote_log, next)
@@ -692,8 +720,8 @@ fn locate_topic_records(
 }
 
 /// Locates a partition's records. Large batches stay on disk until the response is written. An
-/// error fails only this partition. If there is no memory for its aborted transactions, whose number
-/// the plan cannot know, that error is a retriable one.
+/// error fails only this partition. The plan cannot know the number of aborted transactions, so if
+/// there is no memory for them, the partition fails with a retriable error.
 fn locate_partition_records(
     health: &StorageHealth,
     memory: &Reservation,
@@ -701,19 +729,25 @@ fn locate_partition_records(
     topic_id: Uuid,
     partition: PartitionFetchResult<TransactionalReadPlan>,
 ) -> PartitionFetchResult<LocatedPayloads> {
-    let (error, read) = match partition.records.map(|read| read.locate(memory)).transpose() {
-        Ok(Some(None)) => (Some(ResponseError::NotLeaderOrFollower), None),
-        Ok(read) => (partition.error, read.flatten()),
-        Err(reason) => {
+    let mut error = partition.error;
+    let mut records = None;
+    let mut aborted = Vec::new();
+    match partition.records.map(|read| read.locate(memory)) {
+        None => {}
+        Some(Ok(Some(read))) => {
+            records = Some(read.records);
+            aborted = read.aborted;
+        }
+        Some(Ok(None)) => error = Some(ResponseError::NotLeaderOrFollower),
+        Some(Err(reason)) => {
             health.report_corruption(&reason);
             let index = partition.index;
             let topic =
                 if topic.is_empty() { URL_SAFE_NO_PAD.encode(topic_id) } else { topic.to_string() };
             tracing::error!(topic, partition = index, error = %reason, "failed to read records");
-            (Some(ResponseError::KafkaStorageError), None)
+            error = Some(ResponseError::KafkaStorageError);
         }
-    };
-    let (records, aborted) = read.unzip();
+    }
     PartitionFetchResult {
         index: partition.index,
         error,
@@ -723,6 +757,6 @@ fn locate_partition_records(
         preferred_replica: partition.preferred_replica,
         remote_log: partition.remote_log,
         records,
-        aborted: partition.aborted.map(|_| aborted.unwrap_or_default()),
+        aborted: partition.aborted.map(|_| aborted),
     }
 }

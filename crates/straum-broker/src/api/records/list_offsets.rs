@@ -24,7 +24,7 @@ use crate::api::duplicates::find_duplicates;
 use crate::api::records::READ_COMMITTED;
 use crate::api::records::decompression::run_decompression;
 use crate::api::slices::Owning;
-use crate::api::wire::{LEADER_EPOCH, saturating_i64};
+use crate::api::wire::{LEADER_EPOCH, NO_LEADER_EPOCH, saturating_i64};
 use crate::broker::Broker;
 use crate::broker::handle::run_blocking;
 use crate::limits::memory::READ_THREAD_BYTES;
@@ -38,28 +38,55 @@ const EARLIEST_LOCAL: i64 = -4;
 /// The last offset in Kafka's tiered storage. There is none here.
 const LATEST_TIERED: i64 = -5;
 
-/// The timestamp and the offset in the response if no record matches.
-const NOT_FOUND: (i64, i64) = (-1, -1);
+const FIRST_VERSION_WITH_LEADER_EPOCH: i16 = 4;
+const FIRST_VERSION_WITH_MAX_TIMESTAMP: i16 = 7;
+const FIRST_VERSION_WITH_EARLIEST_LOCAL: i16 = 8;
+const FIRST_VERSION_WITH_LATEST_TIERED: i16 = 9;
 
-/// A timestamp and an offset for the response. Both are -1 if no record matches.
-type TimestampAndOffset = Result<(i64, i64), ResponseError>;
+/// An offset for the response, and the timestamp of its record.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct TimedOffset {
+    time_ms: i64,
+    pub(crate) offset: i64,
+}
+
+/// The response if no record matches.
+const NOT_FOUND: TimedOffset = TimedOffset { time_ms: -1, offset: -1 };
+
+impl TimedOffset {
+    /// Returns the response for the start or the end of a log, which has no timestamp.
+    fn log_boundary(offset: Offset) -> Self {
+        Self { offset: saturating_i64(offset), ..NOT_FOUND }
+    }
+}
+
+/// The result for a partition.
+type LookupResult = Result<TimedOffset, ResponseError>;
 
 /// The result of scanning a batch.
 struct ScannedBatch {
     /// The timestamp and offset of the matching record, if it has not been deleted.
-    found: Option<(i64, i64)>,
+    found: Option<TimedOffset>,
     next_offset: Offset,
 }
 
 /// The result for a partition, or the search that will produce it.
 enum OffsetOrSearch {
-    Resolved(TimestampAndOffset),
-    /// A search for the first record at or after a timestamp. Holds the log name, the timestamp,
-    /// and the offset at which visible records end.
-    ByTimestamp(Arc<str>, u64, Offset),
-    /// A search for the first record with the maximum timestamp, with the same fields as
-    /// `ByTimestamp`. The timestamp is only an upper bound, since its record may have been deleted.
-    ByMaxTimestamp(Arc<str>, u64, Offset),
+    Resolved(LookupResult),
+    /// A search for the first record at or after `time_ms`. The client may read only the records
+    /// before `visible_end`.
+    ByTimestamp {
+        log: Arc<str>,
+        time_ms: u64,
+        visible_end: Offset,
+    },
+    /// A search for the first record with the maximum timestamp. `time_ms` is only an upper bound,
+    /// since its record may have been deleted.
+    ByMaxTimestamp {
+        log: Arc<str>,
+        time_ms: u64,
+        visible_end: Offset,
+    },
 }
 
 /// A partition whose log is searched.
@@ -101,7 +128,7 @@ pub(crate) async fn handle(
             Ok(_) if partition.current_leader_epoch > LEADER_EPOCH => {
                 OffsetOrSearch::Resolved(Err(ResponseError::UnknownLeaderEpoch))
             }
-            Ok(_) if partition.current_leader_epoch < -1 => {
+            Ok(_) if partition.current_leader_epoch < NO_LEADER_EPOCH => {
                 OffsetOrSearch::Resolved(Err(ResponseError::FencedLeaderEpoch))
             }
             Ok(log) => plan_lookup(broker, log, partition.timestamp, is_read_committed),
@@ -109,6 +136,7 @@ pub(crate) async fn handle(
         };
         Owning { value: (index, lookup), bytes: 0 }
     };
+
     call.read_barrier().await?;
     // Once this read resolves, the records it saw are durable, so local reads can find them.
     let queries = request.topics.into_iter().map(|topic| (topic.name, topic.partitions));
@@ -119,14 +147,14 @@ pub(crate) async fn handle(
             let partition = |log| SearchedPartition { topic: &name, index, log };
             let found = match lookup {
                 OffsetOrSearch::Resolved(found) => found,
-                OffsetOrSearch::ByTimestamp(log, time_ms, end) => filter_visible_offset(
-                    end,
-                    find_by_timestamp(&call, &partition(log), time_ms).await?,
-                ),
-                OffsetOrSearch::ByMaxTimestamp(log, time_ms, end) => filter_visible_offset(
-                    end,
-                    find_max_timestamp(&call, &partition(log), time_ms).await?,
-                ),
+                OffsetOrSearch::ByTimestamp { log, time_ms, visible_end } => {
+                    let found = find_by_timestamp(&call, &partition(log), time_ms).await?;
+                    filter_visible_offset(visible_end, found)
+                }
+                OffsetOrSearch::ByMaxTimestamp { log, time_ms, visible_end } => {
+                    let found = find_max_timestamp(&call, &partition(log), time_ms).await?;
+                    filter_visible_offset(visible_end, found)
+                }
             };
             responses.push(partition_response(index, found, version));
         }
@@ -139,16 +167,16 @@ pub(crate) async fn handle(
 fn is_supported(timestamp: i64, version: i16) -> bool {
     match timestamp {
         EARLIEST.. => true,
-        MAX_TIMESTAMP => version >= 7,
-        EARLIEST_LOCAL => version >= 8,
-        LATEST_TIERED => version >= 9,
+        MAX_TIMESTAMP => version >= FIRST_VERSION_WITH_MAX_TIMESTAMP,
+        EARLIEST_LOCAL => version >= FIRST_VERSION_WITH_EARLIEST_LOCAL,
+        LATEST_TIERED => version >= FIRST_VERSION_WITH_LATEST_TIERED,
         _ => false,
     }
 }
 
 /// Hides a match at or after `end`, which the client may not read yet, as Kafka does.
-fn filter_visible_offset(end: Offset, found: TimestampAndOffset) -> TimestampAndOffset {
-    found.map(|found| if found.1 < saturating_i64(end) { found } else { NOT_FOUND })
+fn filter_visible_offset(end: Offset, found: LookupResult) -> LookupResult {
+    found.map(|found| if found.offset < saturating_i64(end) { found } else { NOT_FOUND })
 }
 
 fn plan_lookup(
@@ -162,22 +190,26 @@ fn plan_lookup(
     else {
         // Nothing was ever appended.
         let is_log_boundary = [LATEST, EARLIEST, EARLIEST_LOCAL].contains(&timestamp);
-        return OffsetOrSearch::Resolved(Ok((-1, if is_log_boundary { 0 } else { -1 })));
+        let found = if is_log_boundary { TimedOffset::log_boundary(0) } else { NOT_FOUND };
+        return OffsetOrSearch::Resolved(Ok(found));
     };
-    // The log may grow before the record is found.
-    let (end, visible_end) = if is_read_committed {
-        (last_stable_offset, last_stable_offset)
-    } else {
-        (high_watermark, Offset::MAX)
-    };
+    let end = if is_read_committed { last_stable_offset } else { high_watermark };
+    // The log may grow before a search finds its record, which is then beyond the high watermark.
+    let visible_end = if is_read_committed { last_stable_offset } else { Offset::MAX };
     match timestamp {
-        LATEST => OffsetOrSearch::Resolved(Ok((-1, saturating_i64(end)))),
+        LATEST => OffsetOrSearch::Resolved(Ok(TimedOffset::log_boundary(end))),
         EARLIEST | EARLIEST_LOCAL => {
-            OffsetOrSearch::Resolved(Ok((-1, saturating_i64(start_offset))))
+            OffsetOrSearch::Resolved(Ok(TimedOffset::log_boundary(start_offset)))
         }
-        MAX_TIMESTAMP => OffsetOrSearch::ByMaxTimestamp(log.into(), max_time_ms, visible_end),
+        MAX_TIMESTAMP => {
+            OffsetOrSearch::ByMaxTimestamp { log: log.into(), time_ms: max_time_ms, visible_end }
+        }
         LATEST_TIERED => OffsetOrSearch::Resolved(Ok(NOT_FOUND)),
-        _ => OffsetOrSearch::ByTimestamp(log.into(), timestamp.cast_unsigned(), visible_end),
+        _ => OffsetOrSearch::ByTimestamp {
+            log: log.into(),
+            time_ms: timestamp.cast_unsigned(),
+            visible_end,
+        },
     }
 }
 
@@ -186,7 +218,7 @@ pub(crate) async fn find_by_timestamp(
     call: &ApiCall,
     partition: &SearchedPartition<'_>,
     time_ms: u64,
-) -> Result<TimestampAndOffset, CloseConnection> {
+) -> Result<LookupResult, CloseConnection> {
     let mut from = 0;
     let target = SearchTarget::Time(time_ms);
     loop {
@@ -194,7 +226,9 @@ pub(crate) async fn find_by_timestamp(
             // Only the batch at the log start offset, or a compacted one, can lack the record.
             Ok(Some(ScannedBatch { found: None, next_offset })) => from = next_offset,
             result => {
-                return Ok(result.map(|batch| batch.and_then(|it| it.found).unwrap_or(NOT_FOUND)));
+                return Ok(
+                    result.map(|batch| batch.and_then(|batch| batch.found).unwrap_or(NOT_FOUND))
+                );
             }
         }
     }
@@ -206,7 +240,7 @@ async fn find_max_timestamp(
     call: &ApiCall,
     partition: &SearchedPartition<'_>,
     time_ms: u64,
-) -> Result<TimestampAndOffset, CloseConnection> {
+) -> Result<LookupResult, CloseConnection> {
     let found = find_by_timestamp(call, partition, time_ms).await?;
     if found != Ok(NOT_FOUND) {
         return Ok(found);
@@ -217,7 +251,7 @@ async fn find_max_timestamp(
     for target in [SearchTarget::Time(0), SearchTarget::MaxTime] {
         match search_and_scan(call, partition, from, target, None).await? {
             Ok(Some(ScannedBatch { found, next_offset })) => {
-                latest = found.filter(|found| found.0 > latest.0).unwrap_or(latest);
+                latest = found.filter(|found| found.time_ms > latest.time_ms).unwrap_or(latest);
                 from = next_offset;
             }
             Ok(None) => break,
@@ -240,15 +274,20 @@ async fn search_and_scan(
     target: SearchTarget,
     min_time_ms: Option<u64>,
 ) -> Result<Result<Option<ScannedBatch>, ResponseError>, CloseConnection> {
-    // Each blocking job holds this, because it continues if the client hangs up. Jobs that are not
-    // paid for could fill the thread pool, and then wait for each other.
+    // Each blocking job holds this reservation, because a job continues if the client disconnects.
+    // Jobs without reserved memory could fill the thread pool, and then wait for each other.
     let memory = Arc::new(call.scope.memory.account().empty_reservation());
     let log = Arc::clone(&partition.log);
     let search = move |broker: &Broker| broker.engine().search_from(&log, from, target);
-    let search = call.plan_read(&memory, search, |it| read_memory_bytes(it.max_payload_bytes()));
+    let search =
+        call.plan_read(&memory, search, |search| read_memory_bytes(search.max_payload_bytes()));
     let Some(search) = search.await? else { return Ok(Ok(None)) };
     let held = Arc::clone(&memory);
-    let offset = match run_blocking(|| (search.execute(), held).0).await? {
+    let execute = move || {
+        let _held = held;
+        search.execute()
+    };
+    let offset = match run_blocking(execute).await? {
         Ok(Some(found)) => found.offset.max(from),
         Ok(None) => return Ok(Ok(None)),
         Err(error) => {
@@ -259,6 +298,9 @@ async fn search_and_scan(
         }
     };
     memory.resize(0);
+
+    // Read the batch. Decompressing it takes more memory, for which a connection's searches take
+    // turns. A search that must wait for its turn frees the batch meanwhile, and reads it again.
     let turns = &memory.account().growth_turns;
     let mut turn = None;
     let (payloads, start, is_plain) = loop {
@@ -272,10 +314,15 @@ async fn search_and_scan(
         });
         let Some((read, start)) = read.await? else { return Ok(Ok(None)) };
         let held = Arc::clone(&memory);
-        let Ok(payloads) = run_blocking(|| (read.fetch(), held).0).await? else {
+        let fetch = move || {
+            let _held = held;
+            read.fetch()
+        };
+        let Ok(payloads) = run_blocking(fetch).await? else {
             return Ok(Err(ResponseError::KafkaStorageError));
         };
-        let is_compressed = |bytes| batch::read_header(bytes).is_some_and(|it| it.compression != 0);
+        let is_compressed =
+            |bytes| batch::read_header(bytes).is_some_and(|header| header.compression != 0);
         if !payloads.iter().any(|payload| is_compressed(payload.bytes)) {
             break (payloads, start, true);
         }
@@ -287,6 +334,7 @@ async fn search_and_scan(
         memory.resize(0);
         turn = Some(turns.lock().await);
     };
+
     memory.resize(payloads.iter().map(|payload| payload.bytes.len()).sum());
     let held = Arc::clone(&memory);
     let scan = move |decompressor: &Decompressor| {
@@ -312,36 +360,44 @@ fn scan_batch(
     decompressor: &Decompressor,
     min_time_ms: Option<u64>,
     start: i64,
-) -> Option<(i64, i64)> {
+) -> Option<TimedOffset> {
     if batch::is_gap_placeholder(stored.bytes) {
         return None;
     }
     let base = saturating_i64(batch::base_offset(stored));
-    let select = |records: &mut dyn Iterator<Item = (i64, i64)>| {
-        let mut retained = records.filter(|(_, offset)| *offset >= start);
+    let select = |records: &mut dyn Iterator<Item = TimedOffset>| {
+        let mut retained = records.filter(|record| record.offset >= start);
         match min_time_ms.map(saturating_i64) {
-            Some(min_ms) => retained.find(|(time_ms, _)| *time_ms >= min_ms),
-            None => retained.min_by_key(|(time_ms, _)| Reverse(*time_ms)),
+            Some(min_ms) => retained.find(|record| record.time_ms >= min_ms),
+            None => retained.min_by_key(|record| Reverse(record.time_ms)),
         }
     };
-    if let Some(header) = batch::read_header(stored.bytes).filter(|it| it.max_time_ms >= 0)
+    if let Some(header) = batch::read_header(stored.bytes).filter(|header| header.max_time_ms >= 0)
         && let Ok(body) = decompressor.decompress(&header, stored.bytes)
     {
         let records = RecordIter::new(header, &body);
-        return select(&mut records.map(|it| (it.time_ms, base + i64::from(it.offset_delta))));
+        return select(&mut records.map(|record| TimedOffset {
+            time_ms: record.time_ms,
+            offset: base + i64::from(record.offset_delta),
+        }));
     }
-    select(&mut iter::once((saturating_i64(stored.time_ms), base.max(start))))
+    let first = TimedOffset { time_ms: saturating_i64(stored.time_ms), offset: base.max(start) };
+    select(&mut iter::once(first))
 }
 
 fn partition_response(
     partition: i32,
-    found: TimestampAndOffset,
+    found: LookupResult,
     version: i16,
 ) -> ListOffsetsPartitionResponse {
     let response = ListOffsetsPartitionResponse::default().with_partition_index(partition);
     match found {
-        Ok((time_ms, offset)) => {
-            let epoch = if version >= 4 && offset >= 0 { 0 } else { -1 };
+        Ok(TimedOffset { time_ms, offset }) => {
+            let epoch = if version >= FIRST_VERSION_WITH_LEADER_EPOCH && offset >= 0 {
+                LEADER_EPOCH
+            } else {
+                NO_LEADER_EPOCH
+            };
             response.with_timestamp(time_ms).with_offset(offset).with_leader_epoch(epoch)
         }
         Err(error) => response.with_error_code(error.code()).with_timestamp(-1).with_offset(-1),

@@ -53,7 +53,12 @@ use crate::metrics::{Metrics, TopicTraffic};
 /// The first version that supports zstd.
 const FIRST_VERSION_WITH_ZSTD: i16 = 7;
 
+/// The ids of two codecs in a batch header.
+const UNCOMPRESSED: i16 = 0;
 const ZSTD: i16 = 4;
+
+/// The timestamp of a record that has none.
+const NO_TIMESTAMP: i64 = -1;
 
 /// The first version that supports `TRANSACTION_ABORTABLE`.
 const FIRST_VERSION_WITH_ABORTABLE: i16 = 11;
@@ -68,8 +73,8 @@ const FIRST_VERSION_WITH_TOPIC_IDS: i16 = 13;
 /// The maximum number of invalid records that a response lists.
 const MAX_RECORD_ERRORS: usize = 1_000;
 
-/// How many of them have a reason. No memory is reserved for a response that is much larger than
-/// its request.
+/// How many of the listed records have a reason. The limit is low, because no memory is reserved
+/// for a response that is much larger than its request.
 const MAX_RECORD_ERROR_REASONS: usize = 10;
 
 /// Kafka's message. The details are in the record errors.
@@ -120,17 +125,20 @@ struct ValidatedBatch {
 
 /// A partition's error code and message. The message may be empty.
 #[derive(Clone)]
-struct PartitionError(ResponseError, Cow<'static, str>);
+struct PartitionError {
+    error: ResponseError,
+    reason: Cow<'static, str>,
+}
 
 impl From<StaticApiError> for PartitionError {
     fn from((error, reason): StaticApiError) -> Self {
-        Self(error, reason.into())
+        Self { error, reason: reason.into() }
     }
 }
 
 impl From<ResponseError> for PartitionError {
     fn from(error: ResponseError) -> Self {
-        Self(error, error.to_string().into())
+        Self { error, reason: error.to_string().into() }
     }
 }
 
@@ -139,15 +147,20 @@ impl From<&WriteError> for PartitionError {
         match error {
             // Retriable, because idle producers are evicted.
             WriteError::StateFull => {
-                Self(ResponseError::KafkaStorageError, error.to_string().into())
+                Self { error: ResponseError::KafkaStorageError, reason: error.to_string().into() }
             }
-            _ => Self(error.error_code(), "".into()), // The message could reveal file names.
+            // The message could reveal file names.
+            _ => Self { error: error.error_code(), reason: "".into() },
         }
     }
 }
 
 /// A topic as the request identifies it, by name or by id, and the appends to its partitions.
-type TopicAppends = ((TopicName, Uuid), Vec<PartitionAppend>);
+struct TopicAppends {
+    name: TopicName,
+    id: Uuid,
+    partitions: Vec<PartitionAppend>,
+}
 
 /// A batch to append to a partition.
 struct PartitionAppend {
@@ -186,7 +199,8 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
     let acks = request.acks;
     let version = call.context.version;
     let transactional_id = request.transactional_id.as_deref().map(copy_str);
-    // If this needs a read barrier, later requests on the connection wait behind it.
+
+    // If the image needs a read barrier, later requests on the connection wait behind the barrier.
     let image =
         call.image_where(|authorizer| knows_partitions(authorizer, &request, version)).await?;
     let throttle_time_ms = throttle::charge_produce(call, &image);
@@ -205,6 +219,7 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
         }
     };
     redirect_idempotent_batches(call, &authorizer, &mut topics);
+
     let sender @ [user, _] = call.context.client.sender(&call.context.client_id);
     let propose = |mut topics: Vec<TopicAppends>, is_diskless, backlog: Option<_>| {
         let transactional_id = transactional_id.clone().map(|id| (id, call.context.clone()));
@@ -219,36 +234,40 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
             let mut batch = WriteBatch::default();
             batch.set_diskless(is_diskless);
             batch.sender = sender;
-            for partition in topics.iter_mut().flat_map(|(_, partitions)| partitions) {
+            for partition in topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
                 partition.add_to_write_batch(&mut batch, broker, transaction);
             }
             drop(backlog);
             (batch, topics)
         })
     };
-    // Consumers of the other topics must not wait for the upload.
-    let diskless: Vec<_> =
-        topics.extract_if(.., |(_, partitions)| is_diskless(partitions)).collect();
-    let (proposed, further) = if call.is_large() {
-        // The jobs of a large request may wait long for their turn, and must not hold up others.
-        let writes =
-            [(topics, false), (diskless, true)].into_iter().flat_map(|(topics, is_diskless)| {
-                split_into_writes(topics).into_iter().map(move |topics| (topics, is_diskless))
-            });
-        (None, writes.map(|(topics, is_diskless)| propose(topics, is_diskless, None)).collect())
+
+    // Diskless topics get a write of their own, so that the consumers of the other topics do not
+    // wait for the upload to object storage.
+    let diskless: Vec<_> = topics.extract_if(.., |topic| is_diskless(&topic.partitions)).collect();
+    // The usual request has one write, which is kept apart so that it needs no allocation.
+    let mut first_write = None;
+    let mut further_writes = Vec::new();
+    if call.is_large() {
+        // The jobs of a large request may wait long for their turn. They do not count toward the
+        // user's backlog, where they would hold up the user's other requests.
+        for (topics, is_diskless) in [(topics, false), (diskless, true)] {
+            let writes = split_into_writes(topics).into_iter();
+            further_writes.extend(writes.map(|topics| propose(topics, is_diskless, None)));
+        }
     } else {
         let backlog = call.server.limits.backlogs.get(user).track_request(call.body.len());
-        let proposed = propose(topics, false, Some(backlog));
-        (
-            Some(proposed),
-            Vec::from_iter((!diskless.is_empty()).then(|| propose(diskless, true, None))),
-        )
-    };
+        first_write = Some(propose(topics, false, Some(backlog)));
+        if !diskless.is_empty() {
+            further_writes = vec![propose(diskless, true, None)];
+        }
+    }
+
     let framer = call.response_framer();
     let server = Arc::clone(&call.server);
     Ok(Box::pin(async move {
         let mut responses = Vec::new();
-        for proposed in proposed.into_iter().chain(further) {
+        for proposed in first_write.into_iter().chain(further_writes) {
             let (topics, written) = proposed.await?;
             responses.extend(topic_responses(
                 topics,
@@ -258,13 +277,21 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
                 &server.metrics,
             ));
         }
-        responses.dedup_by(|part, topic| {
-            let merge = || topic.partition_responses.append(&mut part.partition_responses);
-            (part.name == topic.name && part.topic_id == topic.topic_id).then(merge).is_some()
-        });
+        join_split_topics(&mut responses);
         let response = ProduceResponse::default().with_responses(responses);
         respond(&server, framer, &response.with_throttle_time_ms(throttle_time_ms), acks)
     }))
+}
+
+/// Joins the adjacent responses for a topic that was divided among write batches.
+fn join_split_topics(responses: &mut Vec<TopicProduceResponse>) {
+    responses.dedup_by(|part, topic| {
+        let is_same_topic = part.name == topic.name && part.topic_id == topic.topic_id;
+        if is_same_topic {
+            topic.partition_responses.append(&mut part.partition_responses);
+        }
+        is_same_topic
+    });
 }
 
 /// Admits batches of up to `largest_bytes` that must be decompressed or recompressed.
@@ -279,7 +306,7 @@ async fn admit_converted_batches(
     let admit = move |decompressor: &_| admit_batches(&image, &context, &request, decompressor);
     let topics = run_decompression(memory, largest_bytes, admit).await?;
     let admitted =
-        topics.iter().flat_map(|(_, partitions)| partitions).map(PartitionAppend::size_bytes);
+        topics.iter().flat_map(|topic| &topic.partitions).map(PartitionAppend::size_bytes);
     let added_bytes = admitted.sum::<usize>().saturating_sub(call.body.len());
     memory.resize(memory.bytes() + 2 * added_bytes);
     Ok(topics)
@@ -291,46 +318,52 @@ fn split_into_writes(topics: Vec<TopicAppends>) -> Vec<Vec<TopicAppends>> {
     let mut write = Vec::new();
     let mut count = 0;
     let mut bytes = 0;
-    for (name, partitions) in topics {
+    for TopicAppends { name, id, partitions } in topics {
         let mut part = Vec::new();
         for append in partitions {
             if count >= MAX_PARTITIONS_PER_WRITE || bytes >= MAX_BYTES_PER_WRITE {
-                write.push((name.clone(), mem::take(&mut part)));
+                write.push(TopicAppends {
+                    name: name.clone(),
+                    id,
+                    partitions: mem::take(&mut part),
+                });
                 writes.push(mem::take(&mut write));
                 count = 0;
                 bytes = 0;
             }
-            count = count + 1;
-            bytes = bytes + append.size_bytes();
+            count += 1;
+            bytes += append.size_bytes();
             part.push(append);
         }
-        write.push((name, part));
+        write.push(TopicAppends { name, id, partitions: part });
     }
     writes.extend((!write.is_empty()).then_some(write));
     writes
 }
 
 fn is_diskless(partitions: &[PartitionAppend]) -> bool {
-    partitions.iter().any(|partition| partition.admitted.as_ref().is_ok_and(|it| it.is_diskless))
+    partitions
+        .iter()
+        .any(|partition| partition.admitted.as_ref().is_ok_and(|batch| batch.is_diskless))
 }
 
-/// Rejects the batches that should go to a new broker. Without sequence numbers, the retry of such
-/// a batch could be overtaken by the next one.
+/// Rejects the idempotent batches that should go to a new broker. Other batches are not redirected:
+/// without sequence numbers, the retry of a batch could be overtaken by the producer's next batch.
 fn redirect_idempotent_batches(
     call: &ApiCall,
     authorizer: &Authorizer<'_>,
     topics: &mut [TopicAppends],
 ) {
     let key = |append: &PartitionAppend| {
-        Some((append.admitted.as_ref().ok()?.topic_id, append.partition))
-            .filter(|_| append.tracked.is_some())
+        let admitted = append.admitted.as_ref().ok()?;
+        append.tracked.is_some().then_some((admitted.topic_id, append.partition))
     };
-    let keys = topics.iter().flat_map(|(_, partitions)| partitions).filter_map(key);
+    let keys = topics.iter().flat_map(|topic| &topic.partitions).filter_map(key);
     let keys =
         keys.filter_map(|(id, partition)| Some((authorizer.topic_by_id(id).ok()?, partition)));
     let redirector = &call.context.connection_state.redirector;
     let Some(moved) = redirector.take_moved(call.server.broker.leaders(), keys) else { return };
-    for append in topics.iter_mut().flat_map(|(_, partitions)| partitions) {
+    for append in topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
         if key(append).is_some_and(|key| moved.contains(&key)) {
             append.admitted = Err(ResponseError::NotLeaderOrFollower.into());
         }
@@ -362,7 +395,7 @@ fn topic_responses(
         });
         partition.into_response(offset, unresolved, &mut reasons_left)
     };
-    let topics = topics.into_iter().map(|((name, id), partitions)| {
+    let topics = topics.into_iter().map(|TopicAppends { name, id, partitions }| {
         let partitions = partitions.into_iter().map(&mut partition_response).collect();
         TopicProduceResponse::default()
             .with_name(name)
@@ -419,7 +452,8 @@ fn respond(
 /// Returns the size of a topic's largest batch that must be decompressed or recompressed, in bytes.
 fn largest_converted_batch(topic: &Topic, data: &TopicProduceData) -> Option<usize> {
     let is_converted = |header: BatchHeader| {
-        header.compression != 0 || topic.configs.codec().is_some_and(|codec| codec.id() != 0)
+        header.compression != UNCOMPRESSED
+            || topic.configs.codec().is_some_and(|codec| codec.id() != UNCOMPRESSED)
     };
     let batches = data.partition_data.iter().filter_map(|data| data.records.as_deref());
     batches
@@ -443,7 +477,7 @@ fn admit_batches(
         .map_or(Ok(()), |id| authorizer.authorize_transactional_id(id));
     let now_ms = system::now().time_ms;
     let mut recompressed_bytes = 0;
-    let mut record_errors = MAX_RECORD_ERRORS;
+    let mut record_errors_left = MAX_RECORD_ERRORS;
     let mut admit = |topic: &Topic, partition, records: &Bytes, invalid_records: &mut Vec<_>| {
         let log = topic.log_name(partition).ok_or(UNKNOWN_PARTITION)?;
         if !(-1..=1).contains(&request.acks) {
@@ -457,19 +491,21 @@ fn admit_batches(
             recompressed_bytes += batch.bytes.len();
             decompressor.check_size(recompressed_bytes).map_err(|_| TOO_LARGE_TO_CONVERT)?;
         }
+
         let validated = validate_against_configs(topic, &batch).map_err(PartitionError::from);
         let validated =
             validated.and_then(|()| validate_timestamps(&topic.configs, &batch, now_ms));
         match validated {
-            Err(PartitionError(ResponseError::InvalidRecord, _)) => {
-                invalid_records.extend(batch.keyless.into_iter().flatten().take(record_errors));
+            Err(PartitionError { error: ResponseError::InvalidRecord, .. }) => {
+                invalid_records
+                    .extend(batch.keyless.into_iter().flatten().take(record_errors_left));
             }
-            Err(PartitionError(ResponseError::InvalidTimestamp, _)) => {
-                invalid_records.extend(batch.mistimed.into_iter().take(record_errors));
+            Err(PartitionError { error: ResponseError::InvalidTimestamp, .. }) => {
+                invalid_records.extend(batch.mistimed.into_iter().take(record_errors_left));
             }
             _ => {}
         }
-        record_errors -= invalid_records.len();
+        record_errors_left -= invalid_records.len();
         validated.map(|()| AdmittedBatch {
             header: batch.header,
             size_bytes: batch.bytes.len(),
@@ -483,6 +519,7 @@ fn admit_batches(
             log_start_offset: 0,
         })
     };
+
     let no_records = Bytes::new();
     let topics = request.topic_data.iter().map(|data| {
         let TopicProduceData { name, topic_id, partition_data, .. } = data;
@@ -499,7 +536,7 @@ fn admit_batches(
                 topic.and_then(|topic| admit(topic, partition, records, &mut invalid_records));
             let producer = match &admitted {
                 Ok(admitted) => admitted.header.producer,
-                Err(error) if error.0.is_retriable() => {
+                Err(PartitionError { error, .. }) if error.is_retriable() => {
                     batch::read_header(records).and_then(|header| header.producer)
                 }
                 Err(_) => None,
@@ -512,11 +549,12 @@ fn admit_batches(
             PartitionAppend { partition, tracked, invalid_records, admitted }
         });
         let partitions = partitions.collect();
-        // A slice would keep the whole request in memory.
-        ((TopicName(copy_str(name)), *topic_id), partitions)
+        // The name is copied, because a slice would keep the whole request in memory.
+        TopicAppends { name: TopicName(copy_str(name)), id: *topic_id, partitions }
     });
     let topics = topics.collect();
-    // The connection's reader does this too, but may have stopped while this ran on another thread.
+    // The connection's reader charges the history too, but the reader may have stopped while this
+    // function ran on another thread.
     context.connection_state.producer_history.charge(context.scope.memory.account());
     topics
 }
@@ -546,22 +584,25 @@ fn validate_batch(
         })?;
     let RecordsSummary { keyless, min_time_ms, max_time_ms } =
         validate_records(&header, &records).ok_or(invalid_records)?;
+
     let max_record_bytes = configs.max_decompressed_message_bytes();
     let each_record = RecordIter::new(header, &records);
-    if header.compression != 0
+    if header.compression != UNCOMPRESSED
         && records.len() > max_record_bytes
         && each_record.clone().any(|record| record.content.len() > max_record_bytes)
     {
         let reason = "a record is larger than the topic's max.decompressed.message.bytes";
         return Err((ResponseError::InvalidRecord, reason));
     }
+
     let allowed = allowed_timestamps(configs, now_ms);
-    let is_mistimed = |time_ms| time_ms != -1 && !allowed.contains(&time_ms);
+    let is_mistimed = |time_ms| time_ms != NO_TIMESTAMP && !allowed.contains(&time_ms);
     let mut mistimed = Vec::new();
     if min_time_ms.is_some_and(is_mistimed) || is_mistimed(max_time_ms) {
         let indexes = each_record.filter(|record| is_mistimed(record.time_ms));
         mistimed.extend(indexes.map(|record| record.offset_delta).take(MAX_RECORD_ERRORS));
     }
+
     let mut bytes = received.clone();
     if header.max_time_ms != max_time_ms {
         // Some producers, such as sarama before 2025, omit the max timestamp. Timestamp lookups and
@@ -569,6 +610,7 @@ fn validate_batch(
         header.max_time_ms = max_time_ms;
         bytes = batch::with_max_timestamp(&bytes, max_time_ms).into();
     }
+
     let codec = configs.codec().filter(|codec| codec.id() != header.compression).or_else(|| {
         Codec::from_id(header.compression)
             .filter(|_| is_concatenated(&header, received, records.len()))
@@ -581,6 +623,7 @@ fn validate_batch(
         .transpose();
     let recompressed = recompressed.map_err(|_| TOO_LARGE_TO_CONVERT)?.map(Bytes::from);
     drop(records);
+
     let is_recompressed = recompressed.is_some();
     let bytes = recompressed.unwrap_or(bytes);
     let max_bytes = bytes.len().max(received.len());
@@ -603,12 +646,14 @@ impl PartitionAppend {
         let mut transaction = None;
         if let Some(named) = named.filter(|_| admitted.header.is_transactional) {
             let producer = admitted.header.producer;
-            transaction = producer.and_then(|it| named.number_for(broker.engine(), it.id));
+            transaction =
+                producer.and_then(|producer| named.number_for(broker.engine(), producer.id));
             if transaction.is_none() {
                 self.admitted = Err(FOREIGN_PRODUCER.into());
                 return;
             }
         }
+
         let header = &admitted.header;
         let mut bytes = mem::take(&mut admitted.bytes);
         let log = &*admitted.log;
@@ -640,24 +685,25 @@ impl PartitionAppend {
     ) -> PartitionProduceResponse {
         if let Some(batch) = self.tracked {
             match &offset {
-                Err(PartitionError(ResponseError::OutOfOrderSequenceNumber, _))
+                Err(PartitionError { error: ResponseError::OutOfOrderSequenceNumber, .. })
                     if unresolved.has_unresolved_predecessor(batch) =>
                 {
                     offset = Err(PREDECESSOR_REJECTED.into());
                 }
-                Err(PartitionError(error, _)) if error.is_retriable() => {
+                Err(PartitionError { error, .. }) if error.is_retriable() => {
                     unresolved.mark_rejected(batch);
                 }
                 _ => unresolved.mark_resolved(batch, offset.is_ok()),
             }
         }
+
         let response = PartitionProduceResponse::default().with_index(self.partition);
         match offset.and_then(|offset| Ok((offset, self.admitted?))) {
             Ok((offset, admitted)) => response
                 .with_base_offset(saturating_i64(offset))
                 .with_log_append_time_ms(admitted.append_time_ms.map_or(-1, saturating_i64))
                 .with_log_start_offset(saturating_i64(admitted.log_start_offset)),
-            Err(PartitionError(error, reason)) => {
+            Err(PartitionError { error, reason }) => {
                 let message = match error {
                     ResponseError::InvalidTimestamp => INVALID_TIMESTAMP_MESSAGE,
                     _ => &reason,
@@ -764,5 +810,5 @@ fn validate_timestamps(
         "the batch's timestamp {time_ms} differs from the broker's time {now_ms} by more than \
          the topic's {config} allows: check both clocks, or raise the limit"
     );
-    Err(PartitionError(ResponseError::InvalidTimestamp, reason.into()))
+    Err(PartitionError { error: ResponseError::InvalidTimestamp, reason: reason.into() })
 }

@@ -26,7 +26,8 @@ pub(crate) type MovedPartitions = HashSet<(Uuid, i32)>;
 pub(crate) struct Redirector(Mutex<Option<Arc<LeaderHints>>>);
 
 impl Redirector {
-    /// Returns those of a request's partitions that it should be redirected for.
+    /// Returns the partitions for which a request should be redirected. Later requests on the
+    /// connection are then not redirected for the same change.
     pub(crate) fn take_moved<'a>(
         &self,
         current: Option<Arc<LeaderHints>>,

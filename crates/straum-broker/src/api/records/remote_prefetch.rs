@@ -65,6 +65,7 @@ impl RemotePrefetcher {
             }
         }
         spans.insert(log.into(), PrefetchSpan { previous_start, start, end: None, used_at: now });
+        debug_assert!(spans.len() <= MAX_LOGS);
         Some(start)
     }
 

@@ -14,8 +14,14 @@ pub(crate) const ABORTED_BYTES: usize = 48;
 /// The size of a list that the memory of any partition in a request covers, in bytes.
 const NEGLIGIBLE_BYTES: usize = 320;
 
-/// Records and the aborted transactions among them; `None` if there was no memory for those.
-pub(crate) type TransactionalRead<R> = Result<Option<(R, Vec<AbortedTransaction>)>, ReadError>;
+/// Records, and the aborted transactions among them.
+pub(crate) struct RecordsAndAborted<R> {
+    pub(crate) records: R,
+    pub(crate) aborted: Vec<AbortedTransaction>,
+}
+
+/// The result of a read; `None` if there was no memory for its aborted transactions.
+pub(crate) type TransactionalRead<R> = Result<Option<RecordsAndAborted<R>>, ReadError>;
 
 /// A plan to read records and find the aborted transactions among them. Both are planned in one job
 /// on the broker thread, because retention may delete either later.
@@ -55,7 +61,7 @@ impl TransactionalReadPlan {
         let records_bytes = self.records.size_bytes();
         let records = self.records.fetch()?;
         let aborted = list_aborted(self.aborted, records.next_offset(), records_bytes, memory)?;
-        Ok(aborted.map(|aborted| (records, aborted)))
+        Ok(aborted.map(|aborted| RecordsAndAborted { records, aborted }))
     }
 
     /// Locates the records like [`fetch`](Self::fetch), but leaves large payloads in their files,
@@ -67,7 +73,7 @@ impl TransactionalReadPlan {
         let records_bytes = self.records.size_bytes();
         let records = self.records.locate()?;
         let aborted = list_aborted(self.aborted, records.next_offset(), records_bytes, memory)?;
-        Ok(aborted.map(|aborted| (records, aborted)))
+        Ok(aborted.map(|aborted| RecordsAndAborted { records, aborted }))
     }
 }
 
@@ -95,7 +101,7 @@ fn list_aborted(
         has_memory
     })?;
     if !has_memory {
-        memory.shrink(reserved_bytes); // For the other partitions.
+        memory.shrink(reserved_bytes); // Leave the memory to the other partitions.
     }
     Ok(has_memory.then_some(found))
 }

@@ -98,7 +98,7 @@ async fn find_start(
         OffsetReset::ByDuration { ms } => {
             let partition = SearchedPartition { topic: &topic.name, index, log: log.into() };
             let found = find_by_timestamp(call, &partition, now_ms.saturating_sub(ms)).await?;
-            found.map(|(_, offset)| u64::try_from(offset).unwrap_or(bounds.high_watermark))
+            found.map(|found| u64::try_from(found.offset).unwrap_or(bounds.high_watermark))
         }
     })
 }

@@ -13,6 +13,15 @@ use crate::api::call::{FramePart, ResponseFramer, ResponseResult};
 use crate::api::error_codes::ResponseErrors;
 use crate::metrics::TopicTraffic;
 
+/// The first version with the log start offset.
+const FIRST_VERSION_WITH_LOG_START: i16 = 5;
+
+/// The first version with fetch sessions, and with a top-level error code (KIP-227).
+const FIRST_VERSION_WITH_SESSIONS: i16 = 7;
+
+/// The first version with the preferred read replica (KIP-392).
+const FIRST_VERSION_WITH_READ_REPLICA: i16 = 11;
+
 /// The first version with varints for lengths, and with tagged fields.
 const FIRST_FLEXIBLE_VERSION: i16 = 12;
 
@@ -22,8 +31,8 @@ const PARTITION_OVERHEAD_BYTES: usize = 64;
 /// The encoded size of an aborted transaction, in bytes.
 const ABORTED_TRANSACTION_BYTES: usize = 17;
 
-/// The minimum size of a batch that is shared instead of copied, in bytes. Sharing a smaller one
-/// could keep a much larger buffer alive.
+/// The minimum size of a batch that is shared instead of copied, in bytes. Sharing a smaller
+/// batch could keep a much larger buffer alive.
 const MIN_SHARED_BATCH_BYTES: usize = 8 * 1024;
 
 /// Appends the length of a compact array, string or byte string (KIP-482).
@@ -42,10 +51,16 @@ struct FetchResponseEncoder {
     version: i16,
     /// The bytes encoded since the last shared batch.
     out: BytesMut,
-    /// The bytes before the first shared batch, and the parts after them. `None` until a batch is
-    /// shared.
-    parts: Option<(BytesMut, Vec<FramePart>)>,
+    /// What precedes `out`. `None` until a batch is shared.
+    parts: Option<EncodedParts>,
     errors: ResponseErrors,
+}
+
+/// The start of a response that has shared batches.
+struct EncodedParts {
+    /// The bytes before the first shared batch. The frame's length is written into them last.
+    head: BytesMut,
+    rest: Vec<FramePart>,
 }
 
 impl FetchResponseEncoder {
@@ -53,17 +68,17 @@ impl FetchResponseEncoder {
     fn push_shared(&mut self, part: FramePart) {
         let before = self.out.split();
         match &mut self.parts {
-            Some((_, parts)) if before.is_empty() => parts.push(part),
-            Some((_, parts)) => parts.extend([FramePart::Bytes(before.freeze()), part]),
-            none => *none = Some((before, vec![part])),
+            Some(parts) if before.is_empty() => parts.rest.push(part),
+            Some(parts) => parts.rest.extend([FramePart::Bytes(before.freeze()), part]),
+            none => *none = Some(EncodedParts { head: before, rest: vec![part] }),
         }
     }
 
     fn finish(self) -> ResponseResult {
         match self.parts {
-            Some((first, mut parts)) => {
-                parts.push(FramePart::Bytes(self.out.freeze()));
-                ResponseFramer::finish(first, parts, self.errors)
+            Some(EncodedParts { head, mut rest }) => {
+                rest.push(FramePart::Bytes(self.out.freeze()));
+                ResponseFramer::finish(head, rest, self.errors)
             }
             None => ResponseFramer::finish(self.out, Vec::new(), self.errors),
         }
@@ -109,7 +124,7 @@ impl FetchResponseEncoder {
         self.out.put_i16(error_code);
         self.out.put_i64(result.high_watermark);
         self.out.put_i64(result.last_stable_offset);
-        if self.version >= 5 {
+        if self.version >= FIRST_VERSION_WITH_LOG_START {
             self.out.put_i64(result.log_start_offset);
         }
         match &result.aborted {
@@ -122,12 +137,13 @@ impl FetchResponseEncoder {
             self.out.put_u64(aborted.first_offset);
             self.put_empty_tagged_fields();
         }
-        if self.version >= 11 {
+        if self.version >= FIRST_VERSION_WITH_READ_REPLICA {
             self.out.put_i32(result.preferred_replica.unwrap_or(-1));
         }
-        let (bytes, records) = measure_batches(&result);
+
+        let BatchesSize { bytes, offsets } = measure_batches(&result);
         if let Some(traffic) = traffic.filter(|_| bytes > 0) {
-            traffic.fetched.add(bytes, records);
+            traffic.fetched.add(bytes, offsets);
         }
         self.put_length(bytes, 4);
         for part in result.records.into_iter().flat_map(LocatedPayloads::into_parts) {
@@ -157,8 +173,14 @@ impl FetchResponseEncoder {
     }
 }
 
-/// Returns the size of a partition's batches in bytes, and the number of offsets that they span.
-fn measure_batches(partition: &PartitionFetchResult<LocatedPayloads>) -> (usize, u64) {
+/// The size of a partition's batches.
+struct BatchesSize {
+    bytes: usize,
+    /// The number of offsets that the batches span.
+    offsets: u64,
+}
+
+fn measure_batches(partition: &PartitionFetchResult<LocatedPayloads>) -> BatchesSize {
     let mut bytes = 0;
     let mut offsets = 0;
     let mut add = |size_bytes: usize, count: u32| {
@@ -173,7 +195,7 @@ fn measure_batches(partition: &PartitionFetchResult<LocatedPayloads>) -> (usize,
             LocatedPart::InFile(batch) => add(batch.size_bytes(), batch.count()),
         }
     }
-    (bytes, offsets)
+    BatchesSize { bytes, offsets }
 }
 
 /// Returns an upper bound on the bytes that are copied for a partition.
@@ -213,7 +235,7 @@ pub(crate) fn encode(
     errors.insert(error_code);
     let mut encoder = FetchResponseEncoder { version: framer.version, out, parts: None, errors };
     encoder.out.put_i32(0); // The throttle time.
-    if framer.version >= 7 {
+    if framer.version >= FIRST_VERSION_WITH_SESSIONS {
         encoder.out.put_i16(error_code);
         encoder.out.put_i32(session_id);
     }

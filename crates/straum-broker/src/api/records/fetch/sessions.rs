@@ -77,7 +77,7 @@ struct SessionState {
     principal: StrBytes,
     next_epoch: i32,
     uses_topic_ids: bool,
-    /// The topics, in the order in which they get their share of a response.
+    /// The topics, in the order in which they fill a response.
     topics: Vec<CachedTopic>,
 }
 
@@ -96,8 +96,15 @@ struct CachedPartition {
     max_bytes: i32,
     /// Whether the last response had records for this partition.
     was_served: bool,
-    /// The high watermark, last stable offset and log start offset that the client knows.
-    reported_offsets: Option<[i64; 3]>,
+    /// The offsets that the client knows from an earlier response.
+    reported_offsets: Option<ReportedOffsets>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ReportedOffsets {
+    high_watermark: i64,
+    last_stable_offset: i64,
+    log_start_offset: i64,
 }
 
 /// A session that a request has checked out. Dropping it ends the session.
@@ -143,7 +150,7 @@ impl FetchSessionCache {
     ) -> Result<Option<FetchSession>, ResponseError> {
         let id = request.session_id;
         let epoch = request.session_epoch;
-        if (id, epoch) == (NO_SESSION, FINAL_EPOCH) {
+        if id == NO_SESSION && epoch == FINAL_EPOCH {
             return Ok(None);
         }
         let principal = &context.client.principal;
@@ -166,11 +173,13 @@ impl FetchSessionCache {
         let previous = found.is_some().then(|| idle.remove(id)).flatten();
         self.memory.resize(idle.bytes);
         drop(idle);
-        let (id, topics) = match previous {
-            Some(state) if is_incremental => (id, state.topics),
-            _ if epoch == FINAL_EPOCH => return Ok(None),
-            _ => (new_session_id(), Vec::new()),
-        };
+
+        let continued = previous.filter(|_| is_incremental);
+        if continued.is_none() && epoch == FINAL_EPOCH {
+            return Ok(None);
+        }
+        let id = if continued.is_some() { id } else { new_session_id() };
+        let topics = continued.map(|state| state.topics).unwrap_or_default();
         let next_epoch = epoch.checked_add(1).unwrap_or(1);
         let state =
             SessionState { principal: principal.clone(), next_epoch, uses_topic_ids, topics };
@@ -192,11 +201,14 @@ impl FetchSessionCache {
         {
             idle.remove(oldest);
         }
+
         idle.uses += 1;
         idle.bytes += bytes;
         let last_use = idle.uses;
         idle.ids_by_last_use.insert(last_use, id);
         idle.by_id.insert(id, IdleSession { last_use, size, state });
+        debug_assert!(idle.bytes <= self.capacity_bytes);
+        debug_assert_eq!(idle.by_id.len(), idle.ids_by_last_use.len());
         self.memory.resize(idle.bytes);
         id
     }
@@ -258,11 +270,14 @@ impl FetchSession {
                 order.push((position, partition.partition));
             }
         }
+
         let removals = forgotten.iter().filter_map(|topic| {
             let position = *positions.get(&key(&topic.topic, topic.topic_id))?;
             Some(topic.partitions.iter().map(move |index| (position, *index)))
         });
         let removals: HashSet<_> = removals.flatten().collect();
+
+        // Update or remove the known partitions. The updates that remain are new partitions.
         for (position, topic) in topics.iter_mut().enumerate() {
             topic.partitions.retain_mut(|cached| {
                 if let Some(update) = updates.remove(&(position, cached.index)) {
@@ -271,10 +286,13 @@ impl FetchSession {
                 !removals.contains(&(position, cached.index))
             });
         }
-        for added in order.into_iter().filter(|added| !removals.contains(added)) {
-            let partition = updates.remove(&added).map(|it| CachedPartition::new(it, None));
-            topics[added.0].partitions.extend(partition);
+        for (position, index) in order.into_iter().filter(|added| !removals.contains(added)) {
+            let added = updates.remove(&(position, index));
+            topics[position]
+                .partitions
+                .extend(added.map(|added| CachedPartition::new(added, None)));
         }
+
         topics.retain_mut(|topic| {
             topic.partitions.shrink_to_fit();
             !topic.partitions.is_empty()
@@ -287,15 +305,20 @@ impl FetchSession {
     /// knows, and returns the session id for the response.
     pub(super) fn complete(mut self, results: &mut Vec<TopicFetchResult<LocatedPayloads>>) -> i32 {
         let topics = &mut self.state.topics;
+        debug_assert_eq!(topics.len(), results.len(), "the request was expanded from this session");
         for (topic, results) in topics.iter_mut().zip(&mut *results) {
             let mut cached = topic.partitions.iter_mut();
-            results.partitions.retain(|result| cached.next().is_none_or(|it| it.record(result)));
+            results
+                .partitions
+                .retain(|result| cached.next().is_none_or(|partition| partition.record(result)));
             topic.partitions.sort_by_key(|partition| partition.was_served);
         }
         results.retain(|topic| !topic.partitions.is_empty());
-        // Whoever was served goes last, so that a response limit cannot starve a partition.
-        let was_served =
-            |topic: &CachedTopic| topic.partitions.last().is_some_and(|it| it.was_served);
+        // The first topic that was served moves to the end, like the served partitions within each
+        // topic, so that the response's size limit cannot starve a partition.
+        let was_served = |topic: &CachedTopic| {
+            topic.partitions.last().is_some_and(|partition| partition.was_served)
+        };
         if let Some(first) = topics.iter().position(was_served) {
             topics[first..].rotate_left(1);
         }
@@ -327,7 +350,7 @@ impl CachedTopic {
 }
 
 impl CachedPartition {
-    fn new(requested: &FetchPartition, reported_offsets: Option<[i64; 3]>) -> Self {
+    fn new(requested: &FetchPartition, reported_offsets: Option<ReportedOffsets>) -> Self {
         Self {
             index: requested.partition,
             current_leader_epoch: requested.current_leader_epoch,
@@ -340,10 +363,15 @@ impl CachedPartition {
 
     /// Records a result, and returns whether the response must include it.
     fn record(&mut self, result: &PartitionFetchResult<LocatedPayloads>) -> bool {
-        let offsets = [result.high_watermark, result.last_stable_offset, result.log_start_offset];
+        let offsets = ReportedOffsets {
+            high_watermark: result.high_watermark,
+            last_stable_offset: result.last_stable_offset,
+            log_start_offset: result.log_start_offset,
+        };
         let has_changed = self.reported_offsets != Some(offsets);
         self.reported_offsets = result.error.is_none().then_some(offsets);
-        self.was_served = result.records.as_ref().is_some_and(|it| it.next_offset().is_some());
+        self.was_served =
+            result.records.as_ref().is_some_and(|records| records.next_offset().is_some());
         has_changed
             || self.was_served
             || result.error.is_some()

@@ -16,6 +16,16 @@ use crate::api::table::NEVER_FLEXIBLE;
 /// The versions that use the old message formats.
 pub(crate) const VERSIONS: Range<i16> = 0..3;
 
+/// The initial capacity of a response, in bytes.
+const INITIAL_RESPONSE_BYTES: usize = 256;
+
+/// The widths of the request's fields, in bytes.
+const INT16: usize = 2;
+const INT32: usize = 4;
+
+const FIRST_VERSION_WITH_THROTTLE_TIME: i16 = 1;
+const FIRST_VERSION_WITH_APPEND_TIME: i16 = 2;
+
 /// The memory for the response to one partition, in bytes.
 const PARTITION_BYTES: usize = 48;
 
@@ -44,32 +54,34 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
             CloseConnection(format!("malformed Produce v{version} request: {error}"))
         })?;
     call.reserve(shape.elements * PARTITION_BYTES).await?;
+
     let mut reader = FieldReader(&call.body);
-    let has_response = reader.read_bytes(2) != [0, 0]; // acks
-    reader.read_bytes(4); // The timeout.
-    let mut out = call.response_framer().write_header(false, 256);
-    let topics = reader.read_int(4);
+    let has_response = reader.read_bytes(INT16) != [0, 0]; // acks
+    reader.read_bytes(INT32); // The timeout.
+    let mut out = call.response_framer().write_header(false, INITIAL_RESPONSE_BYTES);
+    let topics = reader.read_int(INT32);
     out.put_u32(u32::try_from(topics).unwrap_or(0));
     for _ in 0..topics {
-        let length = reader.read_int(2);
+        let length = reader.read_int(INT16);
         out.put_u16(u16::try_from(length).unwrap_or(0));
         out.put_slice(reader.read_bytes(length));
-        let partitions = reader.read_int(4);
+        let partitions = reader.read_int(INT32);
         out.put_u32(u32::try_from(partitions).unwrap_or(0));
         for _ in 0..partitions {
-            out.put_slice(reader.read_bytes(4));
-            let length = reader.read_int(4);
-            reader.read_bytes(length);
+            out.put_slice(reader.read_bytes(INT32)); // The partition's index.
+            let length = reader.read_int(INT32);
+            reader.read_bytes(length); // The records.
             out.put_i16(ResponseError::UnsupportedForMessageFormat.code());
             out.put_i64(-1); // The base offset.
-            if version >= 2 {
+            if version >= FIRST_VERSION_WITH_APPEND_TIME {
                 out.put_i64(-1); // The log append time.
             }
         }
     }
-    if version >= 1 {
+    if version >= FIRST_VERSION_WITH_THROTTLE_TIME {
         out.put_i32(0); // The throttle time.
     }
+
     let mut errors = ResponseErrors::default();
     errors.insert(ResponseError::UnsupportedForMessageFormat.code());
     Ok(ready_response(if has_response {

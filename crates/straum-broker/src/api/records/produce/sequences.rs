@@ -18,9 +18,9 @@ use straum_engine::ProducerSequence;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-/// How long a rejected batch is expected to be retried (the default of `delivery.timeout.ms`). It is
-/// compared with the time at which a later request may have arrived, because a quota can delay one
-/// for longer.
+/// How long a rejected batch is expected to be retried (the default of `delivery.timeout.ms`). The
+/// window is compared with the time at which a later request may have arrived, not with the time at
+/// which that request is read, because a quota can delay a request for longer than the window.
 const RETRY_WINDOW: Duration = Duration::from_mins(2);
 
 /// The number of tracked producer and partition pairs at which the connection is closed.
@@ -29,12 +29,27 @@ const MAX_UNRESOLVED: usize = 50_000;
 /// The largest table that a connection keeps while it tracks nothing.
 const RETAINED_CAPACITY: usize = 128;
 
+/// The memory of a slot in that table, in bytes.
+const ENTRY_BYTES: usize = 40;
+
+/// A producer's oldest unresolved batch in a partition. The order is by sequence number first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct OldestBatch {
+    first_sequence: u32,
+    last_attempt_at: Instant,
+}
+
+impl OldestBatch {
+    fn may_be_retried_at(&self, time: Instant) -> bool {
+        time < self.last_attempt_at + RETRY_WINDOW
+    }
+}
+
 /// The oldest unresolved batch of each producer and partition on one connection.
 #[derive(Debug, Default)]
 pub(crate) struct UnresolvedBatches {
-    /// The batch's first sequence number and the time of its last attempt, by
-    /// [`TrackedBatch::key`].
-    oldest: Mutex<HashMap<u64, (u32, Instant)>>,
+    /// By [`TrackedBatch::key`].
+    oldest: Mutex<HashMap<u64, OldestBatch>>,
     hasher: RandomState,
 }
 
@@ -49,7 +64,7 @@ pub(super) struct TrackedBatch {
 }
 
 impl UnresolvedBatches {
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, (u32, Instant)>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<u64, OldestBatch>> {
         self.oldest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -58,7 +73,7 @@ impl UnresolvedBatches {
     pub(super) fn is_full(&self, arrived_at: Instant) -> bool {
         let mut oldest = self.lock();
         if oldest.len() >= MAX_UNRESOLVED {
-            oldest.retain(|_, (_, since)| arrived_at < *since + RETRY_WINDOW);
+            oldest.retain(|_, batch| batch.may_be_retried_at(arrived_at));
             return oldest.len() >= MAX_UNRESOLVED / 2;
         }
         false
@@ -70,7 +85,7 @@ impl UnresolvedBatches {
         if oldest.is_empty() && oldest.capacity() > RETAINED_CAPACITY {
             oldest.shrink_to_fit();
         }
-        40 * oldest.capacity()
+        ENTRY_BYTES * oldest.capacity()
     }
 
     /// Starts tracking a batch. Must be called in arrival order.
@@ -83,13 +98,13 @@ impl UnresolvedBatches {
     ) -> TrackedBatch {
         let ProducerSequence { id, epoch, first_sequence } = producer;
         let key = self.hasher.hash_one((id, epoch, topic, partition));
-        let now = Instant::now();
+        let batch = OldestBatch { first_sequence, last_attempt_at: Instant::now() };
         let mut oldest = self.lock();
-        let (sequence, since) = oldest.entry(key).or_insert((first_sequence, now));
-        let follows_unresolved = *sequence < first_sequence && arrived_at < *since + RETRY_WINDOW;
+        let entry = oldest.entry(key).or_insert(batch);
+        let follows_unresolved =
+            entry.first_sequence < first_sequence && entry.may_be_retried_at(arrived_at);
         if !follows_unresolved {
-            *sequence = first_sequence;
-            *since = now;
+            *entry = batch;
         }
         TrackedBatch { key, first_sequence, follows_unresolved }
     }
@@ -97,14 +112,15 @@ impl UnresolvedBatches {
     /// Returns whether an earlier batch is still unresolved, in which case a sequence gap is not
     /// the client's fault.
     pub(super) fn has_unresolved_predecessor(&self, batch: TrackedBatch) -> bool {
-        self.lock().get(&batch.key).is_some_and(|entry| entry.0 < batch.first_sequence)
+        self.lock().get(&batch.key).is_some_and(|entry| entry.first_sequence < batch.first_sequence)
     }
 
-    /// Records that a batch failed with a retriable error. If it was pipelined behind one that has
-    /// been appended since, it becomes the oldest only now.
+    /// Records that a batch failed with a retriable error. If the batch was pipelined behind a
+    /// batch that has been appended since, it becomes the oldest unresolved batch only now.
     pub(super) fn mark_rejected(&self, batch: TrackedBatch) {
         let mut oldest = self.lock();
-        let rejected = (batch.first_sequence, Instant::now());
+        let rejected =
+            OldestBatch { first_sequence: batch.first_sequence, last_attempt_at: Instant::now() };
         let entry = oldest.entry(batch.key).or_insert(rejected);
         *entry = rejected.min(*entry);
     }
@@ -113,7 +129,9 @@ impl UnresolvedBatches {
     pub(super) fn mark_resolved(&self, batch: TrackedBatch, is_appended: bool) {
         let mut oldest = self.lock();
         if is_appended
-            || oldest.get(&batch.key).is_some_and(|entry| entry.0 == batch.first_sequence)
+            || oldest
+                .get(&batch.key)
+                .is_some_and(|entry| entry.first_sequence == batch.first_sequence)
         {
             oldest.remove(&batch.key);
         }
