@@ -14,7 +14,7 @@ use std::time::Duration;
 use kafka_protocol::error::ResponseError;
 use straum_protocol::acl::ClientIdentity;
 use straum_protocol::acl::Operation;
-use straum_protocol::names::{api_name, error_name};
+use straum_protocol::names::{MAX_TOPIC_NAME_BYTES, api_name, error_name};
 use tracing::{Level, event};
 
 use crate::metadata::acls::Resource;
@@ -40,8 +40,9 @@ const MAX_DETAILS_BYTES: usize = 4_000;
 
 /// The maximum size of an item of a list, in bytes. Any topic name fits.
 const MAX_ITEM_BYTES: usize = 300;
+const _: () = assert!(MAX_ITEM_BYTES >= MAX_TOPIC_NAME_BYTES);
 
-/// This is global because the log is.
+/// The limiter is global, because the log is global.
 static LIMITER: LazyLock<Mutex<RateLimiter>> = LazyLock::new(Mutex::default);
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -85,10 +86,12 @@ pub fn list(items: impl IntoIterator<Item: Display>) -> String {
         list += if list.is_empty() { "" } else { ", " };
         list += &truncate(item, MAX_ITEM_BYTES);
     }
-    match items.count() {
+    let list = match items.count() {
         0 => list,
         omitted => format!("{list} and {omitted} more"),
-    }
+    };
+    debug_assert!(list.len() <= MAX_DETAILS_BYTES);
+    list
 }
 
 /// The limits on the events of one client. Each has a budget of its own.
@@ -101,20 +104,32 @@ pub enum RateLimit {
 }
 
 impl RateLimit {
-    /// Returns how often one event is logged in a window, and how many events in total.
-    fn max_repeats_and_events(self) -> (u32, u32) {
+    /// Returns how often the same event is logged in a window.
+    fn max_repeats(self) -> u32 {
         match self {
-            Self::Strict => (5, 50),
-            Self::Generous => (1_000, 1_000),
+            Self::Strict => 5,
+            Self::Generous => 1_000,
+        }
+    }
+
+    /// Returns how many events are logged in a window.
+    fn max_events(self) -> u32 {
+        match self {
+            Self::Strict => 50,
+            Self::Generous => 1_000,
         }
     }
 }
 
-/// Who has caused an event: a principal and a host.
-type Actor = (String, String);
+/// Who has caused an event.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+struct Actor {
+    principal: String,
+    host: String,
+}
 
 fn to_actor(ClientIdentity { principal, host }: ClientIdentity<'_>) -> Actor {
-    (to_field(principal), host.trim_start_matches('/').to_owned())
+    Actor { principal: to_field(principal), host: host.trim_start_matches('/').to_owned() }
 }
 
 #[derive(Debug, Default, Hash)]
@@ -128,7 +143,8 @@ struct AuditEvent {
 
 macro_rules! log_event {
     ($level:expr, $kind:literal, $event:expr, $message:literal) => {{
-        let AuditEvent { actor: (principal, host), operation, resource, details, outcome } = $event;
+        let AuditEvent { actor, operation, resource, details, outcome } = $event;
+        let Actor { principal, host } = actor;
         let details = Some(details.as_str()).filter(|details| !details.is_empty());
         event!(
             target: TARGET,
@@ -154,15 +170,15 @@ pub fn log_authentication_failure(
 ) {
     let actor = to_actor(client.identity());
     let principal =
-        user.map_or_else(|| actor.0.clone(), |user| to_field(format_args!("User:{user}")));
+        user.map_or_else(|| actor.principal.clone(), |user| to_field(format_args!("User:{user}")));
     let event = AuditEvent {
-        actor: (principal, actor.1.clone()),
+        actor: Actor { principal, host: actor.host.clone() },
         operation: "Authenticate".into(),
         resource: to_field(format_args!("Mechanism:{mechanism}")),
         details: to_field(reason),
         outcome: "FAILED".into(),
     };
-    // A client can claim any number of names, so those do not get limits of their own.
+    // A client can claim any number of names, so the limit is that of the connection's principal.
     if lock(&LIMITER).admit(&actor, &event, RateLimit::Strict) {
         log_event!(Level::WARN, "authentication", &event, "authentication failed");
     }
@@ -171,29 +187,41 @@ pub fn log_authentication_failure(
 /// The permissions that a request was found to lack. They are denials only if its response says so:
 /// a listing merely omits what the client may not see, and a check may succeed when it is retried.
 #[derive(Debug, Default)]
-pub struct MissingPermissions(Mutex<Vec<(Operation, String, ResponseError)>>);
+pub struct MissingPermissions(Mutex<Vec<MissingPermission>>);
+
+#[derive(Debug, PartialEq, Eq)]
+struct MissingPermission {
+    operation: Operation,
+    resource: String,
+    /// The error that the response has if this is a denial.
+    error: ResponseError,
+}
 
 impl MissingPermissions {
     /// Notes a failed check.
     pub fn insert(&self, operation: Operation, resource: Resource<'_>) {
         let mut missing = lock(&self.0);
         if missing.len() < MAX_DENIALS_PER_REQUEST {
-            let permission = (operation, to_field(resource), resource.authorization_error());
+            let permission = MissingPermission {
+                operation,
+                resource: to_field(resource),
+                error: resource.authorization_error(),
+            };
             if !missing.contains(&permission) {
                 missing.push(permission);
             }
         }
     }
 
-    /// Logs those that have caused one of the `errors` in the response.
+    /// Logs the missing permissions that have caused one of the `errors` in the response.
     pub fn log_denials(&self, client: &Client, api_key: i16, errors: &[ResponseError]) {
         let missing = mem::take(&mut *lock(&self.0));
         let suffix = match missing.len() {
             MAX_DENIALS_PER_REQUEST => "; the request may lack more than is logged",
             _ => "",
         };
-        for (operation, resource, error) in missing.into_iter().filter(|it| errors.contains(&it.2))
-        {
+        let denials = missing.into_iter().filter(|permission| errors.contains(&permission.error));
+        for MissingPermission { operation, resource, error } in denials {
             let event = AuditEvent {
                 actor: to_actor(client.identity()),
                 operation: api_name(api_key),
@@ -262,11 +290,12 @@ impl AuditedChange {
         let Some(event) = &mut self.event else { return };
         match ResponseError::try_from_code(error_code) {
             None => event.outcome = "SUCCESS".into(),
-            Some(RequestTimedOut | CoordinatorNotAvailable) => {} // The write may still be applied.
+            // The outcome stays unknown, because the write may still be applied.
+            Some(RequestTimedOut | CoordinatorNotAvailable) => {}
             Some(
                 ClusterAuthorizationFailed | GroupAuthorizationFailed | TopicAuthorizationFailed,
             ) => {
-                self.event = None; // It is logged as a denial.
+                self.event = None; // The request is logged as a denial instead.
             }
             Some(error) => {
                 event.outcome = error_name(error);
@@ -313,10 +342,9 @@ impl RateLimiter {
         }
         let client = self.clients.entry(actor.clone()).or_default();
         let hash = self.hasher.hash_one(event);
-        let (max_repeats, max_events) = limit.max_repeats_and_events();
         let total = client.totals.entry(limit).or_default();
-        let is_admitted = *total < max_events
-            && client.repeats.get(&hash).is_none_or(|count| *count < max_repeats);
+        let is_admitted = *total < limit.max_events()
+            && client.repeats.get(&hash).is_none_or(|count| *count < limit.max_repeats());
         if is_admitted {
             *total += 1;
             *client.repeats.entry(hash).or_default() += 1;
@@ -329,7 +357,7 @@ impl RateLimiter {
     /// Returns the number of suppressed events of each client that has any.
     fn into_suppressed(self) -> impl Iterator<Item = (Actor, u64)> {
         let clients = self.clients.into_iter().map(|(actor, client)| (actor, client.suppressed));
-        let others = (("*".into(), "*".into()), self.untracked_events);
+        let others = (Actor { principal: "*".into(), host: "*".into() }, self.untracked_events);
         clients.chain([others]).filter(|(_, count)| *count > 0)
     }
 }
@@ -337,9 +365,17 @@ impl RateLimiter {
 /// Logs how many events were suppressed, and starts a new window.
 pub fn report_suppressed() {
     let window = mem::take(&mut *lock(&LIMITER));
-    for ((principal, host), count) in window.into_suppressed() {
+    for (Actor { principal, host }, count) in window.into_suppressed() {
         let audit = "suppressed";
-        event!(target: TARGET, Level::INFO, audit, principal, host, count, "audit events suppressed");
+        event!(
+            target: TARGET,
+            Level::INFO,
+            audit,
+            principal,
+            host,
+            count,
+            "audit events suppressed"
+        );
     }
 }
 
@@ -362,7 +398,7 @@ mod tests {
         resources: impl Iterator<Item = u32>,
     ) -> usize {
         let event = |resource: u32| AuditEvent {
-            actor: (user.to_string(), String::new()),
+            actor: Actor { principal: user.to_string(), host: String::new() },
             resource: resource.to_string(),
             ..AuditEvent::default()
         };
@@ -379,7 +415,7 @@ mod tests {
         assert_eq!(admitted(&mut limiter, 0, 1..1_001), 45);
         let others = (1..120).map(|user| admitted(&mut limiter, user, 0..1));
         assert_eq!(others.sum::<usize>(), 99);
-        let suppressed = limiter.into_suppressed().map(|((user, _), count)| (user, count));
+        let suppressed = limiter.into_suppressed().map(|(actor, count)| (actor.principal, count));
         assert_eq!(suppressed.collect::<Vec<_>>(), [("0".into(), 1_950), ("*".into(), 20)]);
     }
 

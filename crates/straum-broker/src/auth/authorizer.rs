@@ -210,7 +210,8 @@ impl<'a> Authorizer<'a> {
     /// # Errors
     /// `TOPIC_AUTHORIZATION_FAILED`.
     pub fn authorize_topic(&self, name: &str) -> Result<(), ResponseError> {
-        // This runs for each partition, and a truncated overlong name still belongs to no topic.
+        // This check runs for each partition, so an overlong name is truncated to bound its cost.
+        // The truncated name is still too long to belong to any topic.
         let name = &name[..name.ceil_char_boundary(MAX_TOPIC_NAME_BYTES + 1)];
         self.authorize(self.permissions.topic, Resource::Topic(name))
     }

@@ -19,6 +19,10 @@ const CLOCK_SKEW_S: f64 = 30.0;
 /// The longest session, whatever the token's `exp` claim: the clock cannot represent every time.
 const MAX_LIFETIME_S: f64 = 100.0 * 365.0 * 86_400.0;
 
+/// The shortest session, in seconds. A lifetime that rounds to 0 ms would tell the client that the
+/// session never expires.
+const MIN_LIFETIME_S: f64 = 0.1;
+
 /// The challenge for a rejected token. The client must acknowledge it before authentication fails.
 pub const INVALID_TOKEN_CHALLENGE: &[u8] = br#"{"status":"invalid_token"}"#;
 
@@ -87,6 +91,15 @@ pub struct OauthValidator {
     keys: RwLock<Arc<[SigningKey]>>,
 }
 
+/// What a valid token grants.
+#[derive(Debug)]
+pub struct ValidToken {
+    /// The user name.
+    pub user: String,
+    /// The time until the token expires.
+    pub lifetime: Duration,
+}
+
 #[derive(Deserialize)]
 struct KeySet {
     keys: Vec<Value>,
@@ -137,7 +150,7 @@ impl OauthValidator {
     ///
     /// # Errors
     /// Returns the reason, for logging, if the token is invalid.
-    pub fn validate(&self, token: &str) -> Result<(String, Duration), TokenError> {
+    pub fn validate(&self, token: &str) -> Result<ValidToken, TokenError> {
         let claims = self.verify_signature(token)?;
         let now_s = Duration::from_millis(straum_engine::system::now().time_ms).as_secs_f64();
         self.expected.check(&claims, now_s)
@@ -164,15 +177,13 @@ impl OauthValidator {
 
 impl ExpectedClaims {
     /// Returns the user name and the remaining lifetime at `now_s`, in Unix seconds.
-    fn check(
-        &self,
-        claims: &Map<String, Value>,
-        now_s: f64,
-    ) -> Result<(String, Duration), TokenError> {
+    fn check(&self, claims: &Map<String, Value>, now_s: f64) -> Result<ValidToken, TokenError> {
         let claim = |name: &str| claims.get(name).unwrap_or(&Value::Null);
-        // A session lifetime of 0 ms would tell the client that the session never expires.
+
         let remaining_s = claim("exp").as_f64().map(|expiry_s| expiry_s - now_s);
-        let remaining_s = remaining_s.filter(|it| *it >= 0.1).ok_or(TokenError::Expired)?;
+        let remaining_s = remaining_s
+            .filter(|remaining_s| *remaining_s >= MIN_LIFETIME_S)
+            .ok_or(TokenError::Expired)?;
         let has_started = |start_s| start_s <= now_s + CLOCK_SKEW_S;
         if !claim("nbf").is_null() && !claim("nbf").as_f64().is_some_and(has_started) {
             return Err(TokenError::NotYetValid);
@@ -180,7 +191,9 @@ impl ExpectedClaims {
         if self.issuer.as_ref().is_some_and(|issuer| claim("iss") != issuer) {
             return Err(TokenError::WrongIssuer(claim("iss").to_string()));
         }
-        let is_expected = |audience: &Value| self.audiences.iter().any(|it| audience == it);
+
+        let is_expected =
+            |audience: &Value| self.audiences.iter().any(|expected| audience == expected);
         let is_for_broker = match claim("aud") {
             Value::Null => self.audiences.is_empty(),
             Value::Array(audiences) => audiences.iter().any(is_expected),
@@ -189,9 +202,11 @@ impl ExpectedClaims {
         if !is_for_broker {
             return Err(TokenError::WrongAudience(claim("aud").to_string()));
         }
+
         let user = claim(&self.subject_claim).as_str().filter(|user| !user.trim().is_empty());
         let user = user.ok_or_else(|| TokenError::NoSubject(self.subject_claim.clone()))?;
-        Ok((user.to_owned(), Duration::from_secs_f64(remaining_s.min(MAX_LIFETIME_S))))
+        let lifetime = Duration::from_secs_f64(remaining_s.min(MAX_LIFETIME_S));
+        Ok(ValidToken { user: user.to_owned(), lifetime })
     }
 }
 
@@ -230,7 +245,7 @@ mod tests {
             let mut claims = json!({"sub": "ann", "iss": "idp", "aud": "kafka", "exp": 1_060});
             claims[name] = value;
             let checked = expected.check(claims.as_object().unwrap(), 1_000.0);
-            checked.map(|(user, lifetime)| (user, lifetime.as_millis()))
+            checked.map(|ValidToken { user, lifetime }| (user, lifetime.as_millis()))
         };
         let accepted = |lifetime_ms| Ok(("ann".to_owned(), lifetime_ms));
         let usual = ExpectedClaims {

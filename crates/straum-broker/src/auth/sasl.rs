@@ -9,13 +9,16 @@ use straum_engine::RegisterVersion;
 use straum_protocol::scram::{ScramCredential, ScramMechanism};
 use tokio::time::{Instant, timeout};
 
-use crate::auth::oauth::TokenError;
+use crate::auth::oauth::{TokenError, ValidToken};
 use crate::auth::scram::{ClientFirstMessage, ScramExchange};
 use crate::auth::{Authenticator, oauth, plain};
 use crate::broker::handle::BrokerError;
 
 /// The time allowed for authentication, measured from when the connection is accepted.
 const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The maximum length of a claimed user name in the log, in bytes.
+const MAX_LOGGED_USER_BYTES: usize = 100;
 
 /// The reason why authentication failed. It is only logged: all failures look the same to the
 /// client.
@@ -52,7 +55,7 @@ impl AuthenticationError {
 
     /// Truncates the username, so that a client cannot flood the log.
     fn invalid_credentials(user: &str) -> Self {
-        Self::InvalidCredentials(user[..user.floor_char_boundary(100)].to_owned())
+        Self::InvalidCredentials(user[..user.floor_char_boundary(MAX_LOGGED_USER_BYTES)].to_owned())
     }
 }
 
@@ -115,18 +118,30 @@ pub struct AuthenticatedUser {
     mechanism: Mechanism,
     /// When the session expires, unless the client re-authenticates.
     expires_at: Option<Instant>,
-    /// The mechanism and version of the stored credential that is used, if any.
-    credential: Option<(ScramMechanism, RegisterVersion)>,
-    /// That credential's [`ScramCredential::user_id`].
-    id: Option<u64>,
+    /// The stored credential that is used. `None` for OAUTHBEARER.
+    credential: Option<UsedCredential>,
+}
+
+/// Identifies the stored credential against which a user is authenticated.
+#[derive(Clone, Copy, Debug)]
+struct UsedCredential {
+    mechanism: ScramMechanism,
+    version: RegisterVersion,
+    /// The credential's [`ScramCredential::user_id`].
+    user_id: u64,
 }
 
 impl AuthenticatedUser {
-    /// Fails if the credential has been deleted or replaced while the login was in progress.
+    fn id(&self) -> Option<u64> {
+        self.credential.map(|credential| credential.user_id)
+    }
+
+    /// Fails if the credential has been deleted or replaced while authentication was in progress.
     fn check_credential(&self, auth: &Authenticator) -> Result<(), AuthenticationError> {
         let image = auth.broker.image();
-        let is_current =
-            |(scram, version)| image.users().credential_version(scram, &self.name) == version;
+        let is_current = |used: UsedCredential| {
+            image.users().credential_version(used.mechanism, &self.name) == used.version
+        };
         let is_current = self.credential.is_none_or(is_current);
         is_current.then_some(()).ok_or_else(|| AuthenticationError::invalid_credentials(&self.name))
     }
@@ -135,8 +150,8 @@ impl AuthenticatedUser {
     /// user.
     pub async fn wait_until_deleted(self, auth: &Authenticator) {
         let deleted =
-            auth.broker.wait_for_image(|image| image.users().user_id(&self.name) != self.id);
-        if self.id.is_none() || deleted.await.is_err() {
+            auth.broker.wait_for_image(|image| image.users().user_id(&self.name) != self.id());
+        if self.id().is_none() || deleted.await.is_err() {
             pending::<()>().await;
         }
     }
@@ -157,19 +172,24 @@ async fn find_credential(
     };
     let users = image.users();
     let find = |scram| users.credential(scram, name);
-    let (stored, scram) = match mechanism {
-        Mechanism::Scram(scram) => (find(scram), scram),
-        _ => (ScramMechanism::ALL.into_iter().find_map(find), ScramMechanism::Sha256),
+    let stored = match mechanism {
+        Mechanism::Scram(scram) => find(scram),
+        _ => ScramMechanism::ALL.into_iter().find_map(find),
     };
-    let credential = stored.cloned().unwrap_or_else(|| users.fake_credential(scram, name));
-    let version = users.credential_version(credential.mechanism, name);
+    let fake_mechanism = match mechanism {
+        Mechanism::Scram(scram) => scram,
+        _ => ScramMechanism::Sha256,
+    };
+    let credential = stored.cloned().unwrap_or_else(|| users.fake_credential(fake_mechanism, name));
+
+    let source = UsedCredential {
+        mechanism: credential.mechanism,
+        version: users.credential_version(credential.mechanism, name),
+        user_id: credential.user_id,
+    };
     let name = name.to_owned();
-    let source = Some((credential.mechanism, version));
-    let id = Some(credential.user_id);
-    Ok((
-        AuthenticatedUser { name, mechanism, expires_at: None, credential: source, id },
-        credential,
-    ))
+    let user = AuthenticatedUser { name, mechanism, expires_at: None, credential: Some(source) };
+    Ok((user, credential))
 }
 
 /// The SASL state of a connection.
@@ -202,7 +222,7 @@ impl SaslSession {
     }
 
     pub(crate) fn scram_user_id(&self) -> Option<u64> {
-        self.user.as_ref()?.id
+        self.user.as_ref()?.id()
     }
 
     pub(crate) fn username(&self) -> Option<&str> {
@@ -343,11 +363,13 @@ impl SaslSession {
             .ok_or(AuthenticationError::Malformed("OAUTHBEARER"))?;
         let validator = auth.oauth.as_ref().ok_or(AuthenticationError::OauthDisabled)?;
         match validator.validate(token) {
-            Ok((name, lifetime)) if authorization_id.is_empty() || authorization_id == name => {
+            Ok(ValidToken { user: name, lifetime })
+                if authorization_id.is_empty() || authorization_id == name =>
+            {
                 let expires_at = Some(Instant::now() + lifetime);
                 let mechanism = Mechanism::OauthBearer;
                 self.complete(
-                    AuthenticatedUser { name, mechanism, expires_at, credential: None, id: None },
+                    AuthenticatedUser { name, mechanism, expires_at, credential: None },
                     Vec::new(),
                 )
             }

@@ -12,6 +12,9 @@ use straum_protocol::scram::{ScramCredential, secure_random};
 /// The maximum size of a `client-first-message`, in bytes. An exchange keeps four copies of it.
 const MAX_FIRST_BYTES: usize = 4 * 1024;
 
+/// The size of the server's part of the nonce, in bytes, before it is encoded.
+const SERVER_NONCE_BYTES: usize = 24;
+
 /// A parsed `client-first-message`.
 #[derive(Debug)]
 pub struct ClientFirstMessage<'a> {
@@ -45,7 +48,7 @@ impl<'a> ClientFirstMessage<'a> {
     /// Parses a message. Returns `None` if it is malformed, or if the authorization id differs from
     /// the username.
     pub fn parse(message: &'a [u8]) -> Option<Self> {
-        let message = str::from_utf8(message).ok().filter(|it| it.len() <= MAX_FIRST_BYTES)?;
+        let message = str::from_utf8(message).ok().filter(|text| text.len() <= MAX_FIRST_BYTES)?;
         let (authorization_id, bare) = message.strip_prefix("n,")?.split_once(',')?;
         let (user, rest) = bare.strip_prefix("n=")?.split_once(",r=")?;
         let user = unescape_username(user).filter(|user| !user.contains(char::is_control))?;
@@ -61,19 +64,14 @@ impl<'a> ClientFirstMessage<'a> {
     /// Starts an exchange, and returns it with the `server-first-message`. Returns `None` if the
     /// system's random number generator fails.
     pub fn start_exchange(&self, credential: ScramCredential) -> Option<(ScramExchange, String)> {
-        let nonce = format!("{}{}", self.nonce, STANDARD.encode(secure_random::<24>()?));
+        let nonce =
+            format!("{}{}", self.nonce, STANDARD.encode(secure_random::<SERVER_NONCE_BYTES>()?));
         let salt = STANDARD.encode(&credential.salt);
         let server_first = format!("r={nonce},s={salt},i={}", credential.iterations);
         let auth_message_prefix = format!("{},{server_first}", self.bare);
-        Some((
-            ScramExchange {
-                credential,
-                client_nonce: self.nonce.into(),
-                nonce,
-                auth_message_prefix,
-            },
-            server_first,
-        ))
+        let client_nonce = self.nonce.into();
+        let exchange = ScramExchange { credential, client_nonce, nonce, auth_message_prefix };
+        Some((exchange, server_first))
     }
 }
 

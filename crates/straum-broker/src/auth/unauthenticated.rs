@@ -17,6 +17,9 @@ const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_millis(250);
 /// reconnect, and none would ever authenticate.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The number of allowed connections for which there is one slot.
+const CONNECTIONS_PER_SLOT: u32 = 10;
+
 /// The slots for unauthenticated connections.
 #[derive(Debug)]
 pub struct UnauthenticatedConnections {
@@ -32,12 +35,12 @@ pub struct UnauthenticatedSlot {
 }
 
 impl UnauthenticatedConnections {
-    /// Creates one slot for every ten allowed connections.
+    /// Creates the slots of a broker that accepts up to `max_connections` connections.
     pub fn new(max_connections: u32) -> Self {
-        Self { slots: ConnectionPool::new(max_connections.div_ceil(10) as usize) }
+        Self { slots: ConnectionPool::new(max_connections.div_ceil(CONNECTIONS_PER_SLOT) as usize) }
     }
 
-    /// Takes a free slot, or one of a host that has far more of them.
+    /// Takes a free slot, or displaces a connection of a host that holds far more slots.
     pub fn try_acquire(&self, connection: &Connection) -> Option<UnauthenticatedSlot> {
         let lease = self.slots.try_acquire(connection)?;
         Some(UnauthenticatedSlot { has_sent_message: false, _lease: Some(lease) })

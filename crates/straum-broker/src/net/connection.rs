@@ -24,7 +24,7 @@ use zeroize::Zeroize;
 
 use super::frame_reader::ResponseFrameReader;
 use crate::api;
-use crate::api::call::{CloseConnection, Response};
+use crate::api::call::{CloseConnection, LENGTH_PREFIX_BYTES, Response};
 use crate::api::in_flight::InFlight;
 use crate::api::server::ServerState;
 use crate::api::session::Session;
@@ -40,12 +40,14 @@ const MAX_FRAME_BYTES: usize = 100 * 1024 * 1024;
 /// clients that never authenticate.
 const MAX_UNAUTHENTICATED_FRAME_BYTES: usize = 32 * 1024;
 
-/// The same for the request with an OAuth token, which may list thousands of groups.
+/// The maximum size of the request with an OAuth token, in bytes. A token may list thousands of
+/// groups.
 const MAX_OAUTH_FRAME_BYTES: usize = 128 * 1024;
 
-/// The size of the read that starts a request, in bytes. No memory is reserved for it yet, so while
-/// requests wait for memory, it is only large enough for a heartbeat.
+/// The size of the read that starts a request, in bytes. No memory is reserved for this read.
 const FIRST_READ_BYTES: usize = 4 * 1024;
+
+/// The size of that read while other requests wait for memory, in bytes: enough for a heartbeat.
 const SCARCE_FIRST_READ_BYTES: usize = 256;
 
 /// The maximum size of the responses that are coalesced into one write, in bytes.
@@ -75,6 +77,14 @@ const MAX_LATE_BACKLOG: Duration = Duration::from_secs(1);
 /// How long responses are still sent after the client has half-closed the connection.
 const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The first two bytes of a TLS record: its content type (alert or handshake) and major version.
+const TLS_ALERT_PREFIX: usize = 0x1503;
+const TLS_HANDSHAKE_PREFIX: usize = 0x1603;
+
+/// The first bytes of a `Produce` request.
+const PRODUCE_PREFIX: [u8; 2] = (ApiKey::Produce as i16).to_be_bytes();
+
+/// The reason for closing a connection that the memory budget has evicted.
 const EVICTED: &str = "the broker needs the memory that this client holds: the client or the storage is slow, or the broker's --memory is too small";
 
 /// The reason a connection was closed.
@@ -100,6 +110,12 @@ impl From<CloseConnection> for ConnectionError {
     }
 }
 
+/// A request that has been read, and the memory that is reserved for it.
+struct RequestFrame {
+    frame: Bytes,
+    memory: Reservation,
+}
+
 /// A request in flight.
 struct PendingRequest {
     request: InFlight,
@@ -107,8 +123,8 @@ struct PendingRequest {
     completed: Option<oneshot::Sender<()>>,
 }
 
-/// The queue of in-flight requests from a connection's reader to its writer. They are boxed, because
-/// the channel allocates room for 32 items even if the connection is idle.
+/// The queue of in-flight requests from a connection's reader to its writer. The requests are
+/// boxed, because the channel allocates space for 32 items even if the connection is idle.
 type InFlightQueue = mpsc::Sender<Box<PendingRequest>>;
 
 /// Who the client is, for the parts of a connection that cannot borrow its [`Session`].
@@ -144,6 +160,7 @@ pub async fn serve(
     let _evictable = account.blocked(BlockedOn::Broker);
     let abort_guard = AbortGuard(account);
     let (stop_writer, writer_stop) = oneshot::channel::<()>();
+
     // Each half stops the other: the writer stops when no requests remain, and the reader stops
     // when responses can no longer be written.
     let reading = async {
@@ -157,7 +174,8 @@ pub async fn serve(
             history_bytes: 0,
             produce_barrier: None,
         };
-        // The last writes need the peers, which would also take a closed connection for a failure.
+        // A connection from another broker stays open until this broker has left the cluster. The
+        // last writes need that broker, which would also mistake a closed connection for a failure.
         let shutdown = async {
             server.wait_for_shutdown().await;
             if identity.is_peer.load(Ordering::Relaxed) {
@@ -180,8 +198,10 @@ pub async fn serve(
             stop_writer.send(()).ok();
             return (read, None);
         }
+        // Dropping `stop_writer` starts the half-close timeout. Otherwise it is kept until the end.
         (read, (!is_disconnected).then_some(stop_writer))
     };
+
     let writing = async {
         tokio::select! {
             biased; // An evicted connection's requests must not allocate any more.
@@ -190,6 +210,7 @@ pub async fn serve(
             () = wait_for_writer_stop(writer_stop) => Ok(()),
         }
     };
+
     let reading = pin!(reading);
     let writing = pin!(writing);
     let both = pin!(join_with_ordered_polling(reading, writing));
@@ -259,10 +280,12 @@ async fn wait_for_writer_stop(stop: oneshot::Receiver<()>) {
 }
 
 /// Builds the error for an oversized frame. The length prefix may really be the start of a TLS
-/// record: content type 22 (handshake) or 21 (alert), then major version 3.
+/// record.
 fn frame_too_large_error(bytes: usize, limit: usize) -> CloseConnection {
     CloseConnection(match bytes >> 16 {
-        0x1503 | 0x1603 => "received a TLS handshake on a plaintext listener: check the client's security.protocol and port".into(),
+        TLS_ALERT_PREFIX | TLS_HANDSHAKE_PREFIX => {
+"received a TLS handshake on a plaintext listener: check the client's security.protocol and port".into()
+}
         _ => format!("request size of {bytes} bytes exceeds the limit of {limit} bytes"),
     })
 }
@@ -309,10 +332,16 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
         loop {
             let deadline = session.authentication_deadline();
             tokio::select! {
-                is_open = self.dispatch_next(server, session, queue) => if !is_open? { return Ok(()) },
+                is_open = self.dispatch_next(server, session, queue) => {
+                    if !is_open? {
+                        return Ok(());
+                    }
+                }
                 () = &mut revoked => return Err(ConnectionError::Revoked),
                 // A client can also stall its own requests by not reading responses.
-                () = wait_for_deadline(deadline) => return Err(io::Error::from(io::ErrorKind::TimedOut).into()),
+                () = wait_for_deadline(deadline) => {
+                    return Err(io::Error::from(io::ErrorKind::TimedOut).into());
+                }
             }
             if let Some(user) = session.take_newly_authenticated_user() {
                 revoked = Box::pin(user.wait_until_deleted(&server.auth));
@@ -333,11 +362,12 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
         } else {
             self.read_authenticated_frame(server, session).await?
         };
-        let Some((frame, memory)) = frame else { return Ok(false) };
-        server.metrics.record_bytes_received(frame.len() + 4);
+        let Some(RequestFrame { frame, memory }) = frame else { return Ok(false) };
+        server.metrics.record_bytes_received(frame.len() + LENGTH_PREFIX_BYTES);
         if self.is_abandoned(&frame, server) {
             return Ok(true);
         }
+
         let dispatched = api::dispatch(&frame, memory, server, session).await?;
         self.identity.user_hash.store(session.user_hash(), Ordering::Relaxed);
         self.identity.is_peer.store(session.peer.is_some(), Ordering::Relaxed);
@@ -348,6 +378,7 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
         } else {
             drop(frame);
         }
+
         let Some(request) = dispatched else { return Ok(false) };
         let api_key = request.scope.api_key;
         if api_key != ApiKey::Fetch as i16 {
@@ -366,7 +397,7 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
         &mut self,
         server: &ServerState,
         session: &mut Session,
-    ) -> Result<Option<(Bytes, Reservation)>, ConnectionError> {
+    ) -> Result<Option<RequestFrame>, ConnectionError> {
         let deadline = session.authentication_deadline().unwrap_or_else(Instant::now);
         let has_sent_message = session.slot.as_ref().is_none_or(|slot| slot.has_sent_message);
         let max_bytes = match &session.sasl {
@@ -374,7 +405,7 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
             _ => MAX_UNAUTHENTICATED_FRAME_BYTES,
         };
         let read = async {
-            while self.buffer.len() < 4 {
+            while self.buffer.len() < LENGTH_PREFIX_BYTES {
                 if self.input.read_buf(&mut self.buffer).await? == 0 {
                     return Ok(None);
                 }
@@ -385,8 +416,9 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
             }
             let memory = self.reserve_frame(length).await?;
             let frame = self.read_body(length).await?;
-            self.buffer = BytesMut::from(&self.buffer[..]); // The frame can then be zeroed.
-            Ok::<_, ConnectionError>(Some((frame, memory)))
+            // Copy what follows the frame, so that the frame owns its buffer and can be zeroed.
+            self.buffer = BytesMut::from(&self.buffer[..]);
+            Ok::<_, ConnectionError>(Some(RequestFrame { frame, memory }))
         };
         let frame = tokio::select! {
             biased;
@@ -405,8 +437,8 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
         &mut self,
         server: &ServerState,
         session: &mut Session,
-    ) -> Result<Option<(Bytes, Reservation)>, ConnectionError> {
-        if !self.buffer_at_least(4, server).await? {
+    ) -> Result<Option<RequestFrame>, ConnectionError> {
+        if !self.buffer_at_least(LENGTH_PREFIX_BYTES, server).await? {
             return Ok(None);
         }
         if mem::take(&mut self.was_idle) {
@@ -420,21 +452,22 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
             Box::pin(mute.wait()).await;
             self.was_delayed = true;
         }
+
         let length = usize::try_from(self.buffer.get_i32()).unwrap_or(usize::MAX);
         if length > MAX_FRAME_BYTES {
             return Err(frame_too_large_error(length, MAX_FRAME_BYTES).into());
         }
         let memory = if session.is_broker() {
-            // Clients may be waiting for this message, while they hold all the memory.
+            // A broker's message does not wait for memory. The clients that hold all the memory may
+            // themselves be waiting for this message.
             let memory = self.account.empty_reservation();
             memory.resize(api::frame_memory_bytes(length));
             memory
         } else if length > server.limits.memory.max_frame_bytes() {
             return Err(Box::pin(self.discard_frame(length, server)).await);
         } else {
-            let produce = (ApiKey::Produce as i16).to_be_bytes();
-            let is_produce = self.buffer_at_least(length.min(2), server).await?
-                && self.buffer.starts_with(&produce);
+            let is_produce = self.buffer_at_least(length.min(PRODUCE_PREFIX.len()), server).await?
+                && self.buffer.starts_with(&PRODUCE_PREFIX);
             // The socket is not read meanwhile, so the client may be long gone.
             let _blocked = self.allow_eviction_while_idle();
             let started_at = Instant::now();
@@ -451,13 +484,15 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
             self.was_delayed |= started_at.elapsed() > ABANDONED_TIMEOUT;
             memory.map_err(io::Error::from)??
         };
-        Ok(Some((self.read_body(length).await?, memory)))
+        let frame = self.read_body(length).await?;
+        Ok(Some(RequestFrame { frame, memory }))
     }
 
     /// Returns whether a request was delayed until its client had disconnected. The client may
-    /// since have repeated it elsewhere, and moved on. A producer with `acks=0` does not wait, though.
+    /// since have repeated the request elsewhere, and moved on. A `Produce` never counts as
+    /// abandoned, because a producer with `acks=0` disconnects without waiting for anything.
     fn is_abandoned(&mut self, frame: &[u8], server: &ServerState) -> bool {
-        if !self.was_delayed || frame.starts_with(&(ApiKey::Produce as i16).to_be_bytes()) {
+        if !self.was_delayed || frame.starts_with(&PRODUCE_PREFIX) {
             return false;
         }
         let lookahead = unconstrained(self.buffer_at_least(FIRST_READ_BYTES, server));
@@ -481,7 +516,7 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
                 let size = if is_scarce { SCARCE_FIRST_READ_BYTES } else { FIRST_READ_BYTES };
                 let mut read = ReadBuf::uninit(&mut stack[..size]);
                 let polled = Pin::new(&mut self.input).poll_read(task, &mut read);
-                // A task that has used up its budget is pending although there is more to read.
+                // A task that has used up Tokio's budget is pending although there is more to read.
                 self.was_idle |=
                     polled.is_pending() && self.buffer.is_empty() && has_budget_remaining();
                 ready!(polled)?;
@@ -557,13 +592,14 @@ async fn write_responses(
             completed.send(()).ok();
         }
         server.metrics.record_response(scope.api_key, scope.received_at.elapsed());
-        // Its retry would queue behind the same backlog, and be late again. A throttled client may
-        // never drain it, so it has to reconnect.
+        // The retry of a late request would queue behind the same backlog, and be late again. A
+        // throttled client may never drain that backlog, so the client is made to reconnect.
         if scope.is_late.load(Ordering::Relaxed)
             && scope.received_at > scope.waiting_since + MAX_LATE_BACKLOG
         {
             in_flight.close();
         }
+
         let Some(response) = response else { continue };
         server.metrics.record_bytes_sent(response.size_bytes);
         writer.write_response(response, scope, server).await?;

@@ -33,9 +33,15 @@ pub(crate) struct ResponseFrameReader<'a> {
     is_prefetch_requested: bool,
     /// The memory for the two buffers of a read-ahead.
     read_ahead_memory: Option<Reservation>,
-    /// The read-ahead of the [next batches](Self::next_batches). Yields whether they were all in
-    /// the page cache, and the buffer.
-    read_ahead_task: Option<JoinHandle<(bool, Vec<u8>)>>,
+    /// The read-ahead of the [next batches](Self::next_batches).
+    read_ahead_task: Option<JoinHandle<ReadAhead>>,
+}
+
+/// The result of a read-ahead.
+struct ReadAhead {
+    /// Whether all batches were in the page cache, and so are in the buffer.
+    is_read: bool,
+    buffer: Vec<u8>,
 }
 
 impl<'a> ResponseFrameReader<'a> {
@@ -82,13 +88,16 @@ impl<'a> ResponseFrameReader<'a> {
             return Ok(&[]);
         }
         let batches = self.next_batches();
+        debug_assert!(!batches.is_empty(), "the first batch is taken whatever its size");
         self.parts.nth(batches.len() - 1);
         let size_bytes = total_bytes(&batches);
+
         let mut is_read = false;
         let mut spare = Vec::new();
         if let Some(task) = self.read_ahead_task.take() {
-            (is_read, spare) = task.await.map_err(|_| BrokerError::ShuttingDown)?;
-            mem::swap(&mut self.buffer, &mut spare);
+            let read_ahead = task.await.map_err(|_| BrokerError::ShuttingDown)?;
+            is_read = read_ahead.is_read;
+            spare = mem::replace(&mut self.buffer, read_ahead.buffer);
         }
         self.start_read_ahead(spare);
         if !is_read {
@@ -124,8 +133,10 @@ impl<'a> ResponseFrameReader<'a> {
         if (1..=READ_AHEAD_BYTES).contains(&total_bytes(&batches)) {
             buffer.resize(READ_AHEAD_BYTES, 0);
             buffer.shrink_to_fit(); // It may have held a larger batch.
-            let read =
-                move || (read_batches(&batches, false, &mut buffer).unwrap_or(false), buffer);
+            let read = move || {
+                let is_read = read_batches(&batches, false, &mut buffer).unwrap_or(false);
+                ReadAhead { is_read, buffer }
+            };
             self.read_ahead_task = Some(spawn_blocking(read));
         }
     }

@@ -33,8 +33,11 @@ use crate::net::tls::{ClientAuth, TlsAcceptor, client_subject};
 /// How long a connection beyond the limits has to authenticate as a broker.
 const BROKER_AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The pause after a failure to accept a connection.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
 /// The number of connections whose receive buffers the kernel may grow to megabytes. If a thousand
-/// waiting producers had those, it would run out of TCP memory and drop packets.
+/// waiting producers had such buffers, the kernel would run out of TCP memory and drop packets.
 const MAX_AUTOTUNED_CONNECTIONS: usize = 64;
 
 /// The receive buffer of any further connection, in bytes. Kafka gives each one 100 KiB.
@@ -71,11 +74,11 @@ pub async fn accept_connections(
             () = server.wait_for_shutdown() => return,
         };
         match accepted {
-            Ok((stream, peer)) => spawn_connection(&server, (stream, peer), &listener),
+            Ok((stream, peer)) => spawn_connection(&server, stream, peer, &listener),
             Err(error) => {
                 // For example, too many open files, which resolves when clients disconnect.
                 tracing::warn!(%error, "failed to accept connection");
-                sleep(Duration::from_millis(100)).await;
+                sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
@@ -123,7 +126,8 @@ fn report_rejection(server: &ServerState, peer: IpAddr, limit: ConnectionLimit) 
 
 fn spawn_connection(
     server: &Arc<ServerState>,
-    (stream, peer): (TcpStream, SocketAddr),
+    stream: TcpStream,
+    peer: SocketAddr,
     listener: &Arc<ListenerConfig>,
 ) {
     let (connection, registration) = Connection::new(peer.ip());
@@ -141,6 +145,8 @@ fn spawn_connection(
     if admission.is_none() && queued.is_none() {
         return;
     }
+
+    // The guards count the connection as open until its task ends.
     let guards = (server.limits.connections.track(), server.metrics.track_connection());
     let server = Arc::clone(server);
     let listener = Arc::clone(listener);
@@ -158,11 +164,13 @@ fn spawn_connection(
             }
             let Some(admission) = admission else { return Ok(()) };
             exceeded = admission.exceeded.map(|limit| (limit, Arc::clone(&admission.lease)));
-            serve_connection(&server, (stream, peer), &listener, admission).await
+            serve_connection(&server, stream, peer, &listener, admission).await
         };
         // Pinned in place, or the task would hold two copies of the future.
         let result = Abortable::new(pin!(serving), registration).await;
-        // A broker has released its lease.
+
+        // A connection beyond a limit counts as rejected, unless it came from a broker. A broker
+        // has already released its lease, so that `release` returns `false` here.
         if let Some((limit, _)) = exceeded.filter(|(_, lease)| result.is_err() || lease.release()) {
             return report_rejection(&server, connection.host, limit);
         }
@@ -179,7 +187,10 @@ fn spawn_connection(
             }
             Err(Aborted) => {
                 server.metrics.record_rejected_connection("displaced");
-                tracing::warn!(%peer, "closing connection: limit reached, and its host has the most");
+                tracing::warn!(
+                    %peer,
+                    "closing connection: limit reached, and its host has the most"
+                );
             }
         }
     });
@@ -194,7 +205,8 @@ fn configure_socket(stream: &TcpStream, open_connections: usize) -> io::Result<(
 
 async fn serve_connection(
     server: &Arc<ServerState>,
-    (stream, peer): (TcpStream, SocketAddr),
+    stream: TcpStream,
+    peer: SocketAddr,
     listener: &ListenerConfig,
     Admission { lease, slot, exceeded }: Admission,
 ) -> Result<(), ConnectionError> {
@@ -210,12 +222,14 @@ async fn serve_connection(
     if must_be_broker && let Some(sasl) = &mut session.sasl {
         sasl.deadline = Instant::now() + BROKER_AUTHENTICATION_TIMEOUT;
     }
+
     let connection = Arc::clone(&session.connection_state);
     let result = match &listener.tls {
         None => connection::serve(server, stream.into_split(), session).await,
         // Boxed, so that plaintext connections do not pay for the size of the TLS future.
-        Some(tls) => Box::pin(serve_tls_connection(server, stream, session, (listener, tls))).await,
+        Some(tls) => Box::pin(serve_tls_connection(server, stream, session, listener, tls)).await,
     };
+
     let Some(muted_until) = connection.mute.until() else { return result };
     drop(connection); // Frees its producer history, and ends its share sessions.
     // As in Kafka, a muted connection counts toward the limits even if its client has closed it.
@@ -231,7 +245,8 @@ async fn serve_tls_connection(
     server: &Arc<ServerState>,
     stream: TcpStream,
     session: Session,
-    (listener, tls): (&ListenerConfig, &TlsAcceptor),
+    listener: &ListenerConfig,
+    tls: &TlsAcceptor,
 ) -> Result<(), ConnectionError> {
     let deadline = session.authentication_deadline().unwrap_or_else(Instant::now);
     let handshake =
@@ -248,6 +263,7 @@ async fn serve_tls_connection(
         }
     });
     let stream = with_handshake_timeout(server, deadline, true, stream).await?;
+
     let exceeds_limit = session.must_be_broker;
     let mut session = tls_session(session, &stream, listener)
         .inspect_err(|CloseConnection(reason)| report_failure(reason))?;
@@ -256,8 +272,10 @@ async fn serve_tls_connection(
         server.metrics.record_authentication(true);
     }
     session.record_message_received();
+
     let result = connection::serve(server, split(stream), session).await;
-    // Only its first request tells a client from a broker, which needs no certificate.
+    // A broker needs no certificate, and only the first request distinguishes a broker from a
+    // client. The failure is therefore reported only now.
     if lacks_certificate && matches!(result, Err(ConnectionError::CloseConnection(_))) {
         report_failure("the client has sent no certificate");
     }
@@ -311,7 +329,8 @@ fn tls_session(
     listener: &ListenerConfig,
 ) -> Result<Session, CloseConnection> {
     let subject = client_subject(stream);
-    let channel_binding = channel_binding(stream.get_ref().1);
+    let (_, tls_connection) = stream.get_ref();
+    let channel_binding = channel_binding(tls_connection);
     let must_be_broker = unauthenticated.must_be_broker
         || subject.is_none() && listener.client_auth == ClientAuth::Required;
     if must_be_broker || listener.protocol.has_sasl() {

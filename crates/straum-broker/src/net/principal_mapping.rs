@@ -65,7 +65,7 @@ fn parse_rule(text: &str) -> Result<(Rule, &str), InvalidRule> {
         return Ok((Rule::Default, rest));
     }
     let syntax = || InvalidRule::Syntax(text.to_owned());
-    let (pattern, rest) = text.strip_prefix("RULE:").and_then(split_at_slash).ok_or_else(syntax)?;
+    let (source, rest) = text.strip_prefix("RULE:").and_then(split_at_slash).ok_or_else(syntax)?;
     let (replacement, rest) = split_at_slash(rest).ok_or_else(syntax)?;
     let (convert_case, rest): (fn(&str) -> String, _) = match rest.split_at_checked(1) {
         Some(("L", rest)) => (str::to_lowercase, rest),
@@ -74,7 +74,9 @@ fn parse_rule(text: &str) -> Result<(Rule, &str), InvalidRule> {
     };
     // As in Java, `\w` and its like match only ASCII.
     let compile = |pattern: &str| RegexBuilder::new(pattern).unicode(false).build();
-    let (pattern, whole) = (compile(pattern)?, compile(&format!("^(?:{pattern})$"))?);
+
+    let pattern = compile(source)?;
+    let whole = compile(&format!("^(?:{source})$"))?;
     let replacement = parse_replacement(replacement, &pattern)
         .ok_or_else(|| InvalidRule::Replacement(replacement.to_owned()))?;
     Ok((Rule::Replace { whole, pattern, replacement, convert_case }, rest))
@@ -92,7 +94,7 @@ fn parse_replacement(text: &str, pattern: &Regex) -> Option<Vec<Piece>> {
             '$' if rest.starts_with('{') => {
                 let (name, rest) = rest[1..].split_once('}')?;
                 characters = rest.chars();
-                Piece::Group(pattern.capture_names().position(|it| it == Some(name))?)
+                Piece::Group(pattern.capture_names().position(|group| group == Some(name))?)
             }
             '$' => {
                 let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
@@ -121,7 +123,9 @@ impl FromStr for PrincipalMapping {
     fn from_str(mut text: &str) -> Result<Self, InvalidRule> {
         let mut rules = Vec::new();
         loop {
-            text = text.trim_start_matches(|it: char| it == ',' || it.is_whitespace());
+            text = text.trim_start_matches(|character: char| {
+                character == ',' || character.is_whitespace()
+            });
             if text.is_empty() && !rules.is_empty() {
                 return Ok(Self(rules));
             }
@@ -155,8 +159,8 @@ impl Rule {
         if !whole.is_match(subject) {
             return None;
         }
-        // Java's `replaceAll`. Unlike the crate's, it also replaces an empty match that follows
-        // another match, and the name must be the one that the ACLs from Kafka have.
+        // This is Java's `replaceAll`, so that the name matches the ACLs that were written for
+        // Kafka. Unlike the `regex` crate, Java also replaces an empty match right after a match.
         let mut name = Vec::new();
         let mut copied = 0;
         let mut start = 0;

@@ -67,6 +67,8 @@ struct PemContents {
 struct ServerConfigs {
     with_client_auth: Arc<ServerConfig>,
     without_client_auth: Arc<ServerConfig>,
+    /// The expiry time of the broker's certificate, in Unix seconds.
+    expires_s: i64,
 }
 
 /// The reason why the TLS files cannot be used.
@@ -119,9 +121,8 @@ impl TlsFilePaths {
         })
     }
 
-    /// Builds the rustls configurations, and returns them with the certificate's expiry time in
-    /// Unix seconds.
-    fn build_config(&self, contents: &PemContents) -> Result<(ServerConfigs, i64), TlsError> {
+    /// Builds the rustls configurations.
+    fn build_config(&self, contents: &PemContents) -> Result<ServerConfigs, TlsError> {
         let invalid = |path: &Path, error| TlsError::Content(path.into(), error);
         let chain = parse_certificates(&contents.certificate)
             .map_err(|error| invalid(&self.certificate, error))?;
@@ -152,7 +153,7 @@ impl TlsFilePaths {
         with_client_auth.send_tls13_tickets = 0;
         let [with_client_auth, without_client_auth] =
             [with_client_auth, without_client_auth].map(Arc::new);
-        Ok((ServerConfigs { with_client_auth, without_client_auth }, expires_s))
+        Ok(ServerConfigs { with_client_auth, without_client_auth, expires_s })
     }
 }
 
@@ -207,8 +208,8 @@ impl TlsAcceptor {
     /// Fails if a file is unreadable or invalid.
     pub fn load(files: TlsFilePaths, metrics: Metrics) -> Result<Self, TlsError> {
         let contents = files.read()?;
-        let (configs, expires_s) = files.build_config(&contents)?;
-        report_certificate_expiry(&metrics, expires_s);
+        let configs = files.build_config(&contents)?;
+        report_certificate_expiry(&metrics, configs.expires_s);
         let current = LoadedConfig { configs, fingerprint: Some(hash_contents(&contents)) };
         Ok(Self { files, metrics, current: watch::Sender::new(current) })
     }
@@ -225,8 +226,8 @@ impl TlsAcceptor {
         let reloaded = contents.and_then(|pem| self.files.build_config(&pem));
         self.current.send_modify(|current| current.fingerprint = fingerprint);
         match reloaded {
-            Ok((configs, expires_s)) => {
-                report_certificate_expiry(&self.metrics, expires_s);
+            Ok(configs) => {
+                report_certificate_expiry(&self.metrics, configs.expires_s);
                 self.current.send_modify(|current| current.configs = configs);
                 tracing::info!("TLS certificate reloaded");
             }
@@ -284,5 +285,6 @@ impl TlsAcceptor {
 /// Returns the subject of the client's certificate, such as `CN=alice,O=acme`. Returns `None` if
 /// the client sent no certificate.
 pub fn client_subject(stream: &TlsStream<TcpStream>) -> Option<String> {
-    certificates::subject(stream.get_ref().1.peer_certificates()?.first()?)
+    let (_, connection) = stream.get_ref();
+    certificates::subject(connection.peer_certificates()?.first()?)
 }
