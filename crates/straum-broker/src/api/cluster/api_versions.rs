@@ -35,6 +35,7 @@ pub(crate) fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection>
             return Ok(ready_response(call.response_framer().encode(&response)));
         }
     }
+
     let broker = &call.server.broker;
     let mut response = supported_apis_response(0);
     let current = broker.image().cluster_version();

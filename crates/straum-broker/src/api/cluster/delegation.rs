@@ -7,8 +7,8 @@
 //!
 //! Only a broker can delegate, and only in its first message. From then on the connection is an
 //! ordinary client's: it has the user's principal and host, and none of a broker's privileges.
-//! Authorization settings are not shared, so a broker rejects a user to whom its own would give
-//! other permissions than the sender's.
+//! Each broker has its own authorization settings, so the receiver rejects a user to whom its
+//! settings would give other permissions than the sender's settings do.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -76,7 +76,7 @@ pub struct ReportQuery {
 pub struct Report {
     /// The broker's version.
     pub version: String,
-    /// The broker's share of the requested chart.
+    /// The broker's portion of the requested chart.
     pub points: Vec<Point>,
     /// The traffic of the busiest topics in the last sample interval.
     pub topic_traffic: BTreeMap<String, Traffic>,

@@ -17,11 +17,18 @@ use crate::broker::Broker;
 /// The memory of a topic's entry in the list of topics to describe, in bytes.
 const TOPIC_BYTES: usize = 256;
 
+/// A topic to describe.
+struct TopicQuery {
+    name: Arc<str>,
+    /// The requested partitions; `None` for all.
+    partitions: Option<HashSet<i32>>,
+}
+
 pub(crate) async fn handle(
     call: ApiCall,
     request: DescribeLogDirsRequest,
 ) -> Result<DescribeLogDirsResponse, CloseConnection> {
-    call.mark_large(); // It visits every topic.
+    call.mark_large(); // The request visits every topic.
     let image = call.read_barrier().await?;
     let authorizer = call.context.authorizer(&image);
     let all_topics: Vec<_> = match authorizer.all_topics() {
@@ -35,18 +42,23 @@ pub(crate) async fn handle(
         };
         topics.into_iter().map(partitions).collect::<HashMap<_, HashSet<_>>>()
     });
-    let topics = all_topics.into_iter().filter_map(|topic| match &mut requested {
-        None => Some((Arc::clone(&topic.name), None)),
-        Some(requested) => Some((Arc::clone(&topic.name), Some(requested.remove(&*topic.name)?))),
+    let topics = all_topics.into_iter().filter_map(|topic| {
+        let partitions = match &mut requested {
+            Some(requested) => Some(requested.remove(&*topic.name)?),
+            None => None,
+        };
+        Some(TopicQuery { name: Arc::clone(&topic.name), partitions })
     });
     let topics = topics.collect();
     drop(image); // The jobs may wait long, and outlive a closed connection.
+
     let mut topics = call.read_each(topics, describe_topic).await?;
     // If the permission has ended meanwhile, the remaining topics are missing.
     if let Err(error) = call.context.authorizer(&call.server.broker.image()).all_topics() {
         return Ok(DescribeLogDirsResponse::default().with_error_code(error.code()));
     }
     topics.retain(|topic| !topic.partitions.is_empty());
+
     let data_dir = call.server.broker.read_local(|broker| broker.data_dir().to_owned()).await?;
     let dir = DescribeLogDirsResult::default()
         .with_log_dir(to_wire_string(&data_dir.to_string_lossy()))
@@ -63,7 +75,7 @@ pub(crate) async fn handle(
 fn describe_topic(
     broker: &Broker,
     context: &RequestContext,
-    (name, requested): &(Arc<str>, Option<HashSet<i32>>),
+    TopicQuery { name, partitions: requested }: &TopicQuery,
 ) -> DescribeLogDirsTopic {
     let Ok(topic) = context.authorizer(broker.image()).topic_as_cluster_admin(name) else {
         return DescribeLogDirsTopic::default();

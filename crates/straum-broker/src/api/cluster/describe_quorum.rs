@@ -31,12 +31,12 @@ pub(crate) fn handle(
         .with_current_voters(ids().map(|id| ReplicaState::default().with_replica_id(id)).collect());
     // As in Kafka, a request must name the metadata log and nothing else.
     let is_only = |topic: &describe_quorum_request::TopicData| {
-        (request.topics.len(), topic.partitions.len()) == (1, 1)
+        request.topics.len() == 1 && topic.partitions.len() == 1
     };
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|requested| {
             let index = requested.partition_index;
-            if is_only(topic) && (topic.topic_name.as_str(), index) == (METADATA_TOPIC, 0) {
+            if is_only(topic) && topic.topic_name.as_str() == METADATA_TOPIC && index == 0 {
                 return quorum.clone();
             }
             let unknown = PartitionData::default().with_partition_index(index);

@@ -25,6 +25,7 @@ pub(crate) async fn handle(call: &ApiCall, session: &mut Session) -> Option<Pend
         session.peer = Some(accepted);
         return Some(respond(call, &handshake_response));
     };
+
     let is_introduction = connection.is_first_message();
     let message = connection.verify(&call.body)?;
     if is_introduction && let Some(delegation) = Delegation::decode(&message) {

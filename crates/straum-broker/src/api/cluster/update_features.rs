@@ -72,7 +72,8 @@ fn validate(
     let name = update.feature.as_str();
     let requested = update.max_version_level;
     let reason = if name != ClusterVersion::FEATURE {
-        let level = FEATURES.iter().find(|(known, _)| *known == name).map_or(0, |(_, it)| *it);
+        let level =
+            FEATURES.iter().find(|(known, _)| *known == name).map_or(0, |(_, level)| *level);
         (requested != level).then(|| format!("this broker supports only version {level}"))
     } else if requested < current.level.cast_signed() {
         Some(format!("the cluster has version {}, which cannot be lowered", current.level))

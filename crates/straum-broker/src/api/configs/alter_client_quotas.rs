@@ -26,6 +26,9 @@ const MAX_NAME_BYTES: usize = 1_000;
 /// The largest byte rate: Java's `Long.MAX_VALUE`, as a double.
 const MAX_BYTE_RATE: f64 = 9_223_372_036_854_775_808.0;
 
+/// How far a byte rate may be from a whole number, because it is sent as a double.
+const ROUNDING_TOLERANCE: f64 = 1e-6;
+
 /// The new rates of an entity. `None` removes a rate.
 type RateChanges = BTreeMap<QuotaKind, Option<f64>>;
 
@@ -44,6 +47,7 @@ pub(crate) async fn handle(
         Ok((if request.validate_only { WriteBatch::default() } else { batch }, results))
     });
     let mut results = results.await.map(Vec::into_iter).map_err(ErrorFields::from);
+
     let entries = request.entries.into_iter().map(|entry| {
         let error = match &mut results {
             Ok(results) => results.next().map(ErrorFields::from).unwrap_or_default(),
@@ -101,6 +105,7 @@ fn plan_changes(
             let reason = format!("client quotas would exceed {mib} MiB: use default quotas");
             return Err(ApiError::new(PolicyViolation, reason));
         }
+
         let register = entity.register_name();
         let value = to_json(&rates);
         batch.get_or_insert_with(|| current.start_change()).push(&if rates.is_empty() {
@@ -157,8 +162,8 @@ fn parse_changes(operations: &[OpData]) -> Result<RateChanges, ApiError> {
             let supported = QuotaKind::ALL.map(QuotaKind::key).join(", ");
             return invalid(format!("is not supported: use one of {supported}"));
         };
-        let is_whole =
-            (value - value.round()).abs() <= 1e-6 && (0.5..=MAX_BYTE_RATE).contains(value);
+        let is_whole = (value - value.round()).abs() <= ROUNDING_TOLERANCE
+            && (0.5..=MAX_BYTE_RATE).contains(value);
         if !remove && (!value.is_finite() || *value <= 0.0) {
             return invalid("must be a finite number greater than 0".into());
         }

@@ -15,13 +15,15 @@ pub(crate) async fn handle(
 ) -> Result<AlterConfigsResponse, CloseConnection> {
     let alterations = request.resources.iter().map(|resource| {
         let changes = resource.configs.iter().map(|config| {
-            Ok((
-                &*config.name,
-                ConfigChange::Set(require_value(&config.name, config.value.as_deref())?),
-            ))
+            let value = require_value(&config.name, config.value.as_deref())?;
+            Ok((&*config.name, ConfigChange::Set(value)))
         });
-        let resource = (resource.resource_type, &*resource.resource_name);
-        ConfigAlteration { resource, resets_others: true, changes: changes.collect() }
+        ConfigAlteration {
+            resource_type: resource.resource_type,
+            resource_name: &resource.resource_name,
+            resets_others: true,
+            changes: changes.collect(),
+        }
     });
     let alterations: Vec<_> = alterations.collect();
     let results = alter_configs(&call, &alterations, request.validate_only).await?;

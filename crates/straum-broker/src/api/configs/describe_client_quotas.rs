@@ -13,6 +13,11 @@ use crate::api::errors::{ApiError, ErrorFields};
 use crate::api::wire::to_wire_string;
 use crate::metadata::client_quotas::{EntityName, QuotaEntity, QuotaKind, QuotaRates};
 
+/// Kafka's match types: a given name, the default entity, and any entity.
+const MATCH_NAME: i8 = 0;
+const MATCH_DEFAULT: i8 = 1;
+const MATCH_ANY: i8 = 2;
+
 /// The name that each filtered entity type must have. `None` accepts any name, and the default.
 type Filter<'a> = BTreeMap<&'a str, Option<EntityName<'a>>>;
 
@@ -50,9 +55,9 @@ fn parse_filter(components: &[ComponentData]) -> Result<Filter<'_>, ApiError> {
             }
         }
         let name = match (component.match_type, component._match.as_deref()) {
-            (0, Some(name)) => Some(EntityName::Name(name.into())),
-            (1, None) => Some(EntityName::Default),
-            (2, None) => None,
+            (MATCH_NAME, Some(name)) => Some(EntityName::Name(name.into())),
+            (MATCH_DEFAULT, None) => Some(EntityName::Default),
+            (MATCH_ANY, None) => None,
             _ => return invalid("the match type must be 0 with a name, or 1 or 2 without one"),
         };
         if filter.insert(&component.entity_type, name).is_some() {
@@ -75,7 +80,9 @@ fn components<'a>(
 /// Returns whether an entity has every component of the filter, and if `is_strict`, no other.
 fn matches(entity: &QuotaEntity<'_>, filter: &Filter<'_>, is_strict: bool) -> bool {
     let matching = components(entity).filter(|(entity_type, name)| {
-        filter.get(entity_type).is_some_and(|wanted| wanted.as_ref().is_none_or(|it| it == *name))
+        filter
+            .get(entity_type)
+            .is_some_and(|wanted| wanted.as_ref().is_none_or(|wanted| wanted == *name))
     });
     matching.count() == filter.len() && (!is_strict || components(entity).count() == filter.len())
 }

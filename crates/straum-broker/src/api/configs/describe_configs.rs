@@ -25,6 +25,9 @@ use crate::metadata::config_defs::{CONFIG_DEFS, ConfigDef, ConfigEffect};
 use crate::metadata::configs::{BrokerConfigs, ConfigSource, TopicConfigs};
 use crate::metadata::group_configs::GroupConfigs;
 
+/// Kafka's config source for the dynamic configs of one broker.
+const PER_BROKER_CONFIG_SOURCE: i8 = 2;
+
 /// Kafka's config source for log levels.
 const LOGGER_CONFIG_SOURCE: i8 = 6;
 
@@ -55,6 +58,7 @@ pub(crate) async fn handle(
     for keys in resources.iter_mut().flat_map(|resource| &mut resource.configuration_keys) {
         keys.sort_unstable();
     }
+
     let describe = move |broker: &Broker,
                          context: &RequestContext,
                          resource: &DescribeConfigsResource| {
@@ -79,8 +83,9 @@ pub(crate) async fn handle(
             _ => {}
         }
         if let Some(keys) = resource.configuration_keys.as_ref().filter(|keys| !keys.is_empty()) {
+            debug_assert!(keys.is_sorted());
             configs.retain(|config| keys.binary_search(&config.name).is_ok());
-            configs.shrink_to_fit(); // Only the retained ones are charged.
+            configs.shrink_to_fit(); // Only the retained configs are charged.
         }
         result.with_configs(configs)
     };
@@ -138,12 +143,13 @@ fn describe_config(
     let source_code = match (resource, source) {
         (_, ConfigSource::Default) if def.is_hidden() => return None,
         // Report these as dynamic configs of this broker, the only kind that Kafka's tools show.
-        (ConfigResource::Broker(_), ConfigSource::DynamicBroker) => 2,
+        (ConfigResource::Broker(_), ConfigSource::DynamicBroker) => PER_BROKER_CONFIG_SOURCE,
         (ConfigResource::AllBrokers(configs), _) if !configs.dynamic_configs.contains_key(name) => {
             return None;
         }
         _ => config_source_code(source),
     };
+
     let mut described = DescribeConfigsResourceResult::default()
         .with_name(StrBytes::from_static_str(name))
         .with_value(Some(to_wire_string(&value)))

@@ -44,7 +44,8 @@ pub(crate) async fn handle(
     request: IncrementalAlterConfigsRequest,
 ) -> Result<IncrementalAlterConfigsResponse, CloseConnection> {
     let alterations = request.resources.iter().map(|resource| ConfigAlteration {
-        resource: (resource.resource_type, &resource.resource_name),
+        resource_type: resource.resource_type,
+        resource_name: &resource.resource_name,
         resets_others: false,
         changes: resource.configs.iter().map(parse_change).collect(),
     });
@@ -87,8 +88,8 @@ pub(crate) fn require_value<'a>(name: &str, value: Option<&'a str>) -> Result<&'
 
 /// The config changes of one resource.
 pub(crate) struct ConfigAlteration<'a> {
-    /// The resource type and name.
-    pub(crate) resource: (i8, &'a str),
+    pub(crate) resource_type: i8,
+    pub(crate) resource_name: &'a str,
     /// Whether all other configs revert to their defaults.
     pub(crate) resets_others: bool,
     /// The changes by config name, or an error if any is malformed.
@@ -96,15 +97,16 @@ pub(crate) struct ConfigAlteration<'a> {
 }
 
 impl ConfigAlteration<'_> {
-    /// Returns whether a full disk must accept this change, as it must a shorter retention. Other
-    /// configs could grow the state until the snapshots of a deletion no longer fit.
+    /// Returns whether this change may use the reserve of a full disk. Only changes of retention
+    /// may, because they free disk space. Other configs could grow the state until the snapshots
+    /// that a deletion writes no longer fit.
     fn may_use_reserve(&self) -> bool {
         let is_short = |change: &ConfigChange<'_>| match change {
             ConfigChange::Set(value) => value.len() <= "-9223372036854775808".len(),
             ConfigChange::Append(value) => *value == "delete",
             ConfigChange::Reset | ConfigChange::Subtract(_) => true,
         };
-        self.resource.0 != GROUP_RESOURCE
+        self.resource_type != GROUP_RESOURCE
             && self.changes.iter().flatten().all(|(name, change)| {
                 (name.contains("retention.") || name.ends_with("cleanup.policy"))
                     && is_short(change)
@@ -120,11 +122,13 @@ pub(crate) async fn alter_configs(
 ) -> Result<Vec<Result<(), ApiError>>, CloseConnection> {
     let admin = &AdminOperation::start(call, MAX_TIMEOUT_MS).await?;
     let node_id = call.server.broker.read_local(Broker::node_id).await?;
-    let duplicates = &find_duplicates(alterations.iter().map(|alteration| alteration.resource));
+    let resources =
+        alterations.iter().map(|alteration| (alteration.resource_type, alteration.resource_name));
+    let duplicates = &find_duplicates(resources);
     let mut changes = Vec::new();
     for alteration in alterations {
         let plan = move |image: &_| {
-            if duplicates.contains(&alteration.resource) {
+            if duplicates.contains(&(alteration.resource_type, alteration.resource_name)) {
                 let reason = "duplicate resource in request";
                 return Err(ApiError::new(ResponseError::InvalidRequest, reason));
             }
@@ -145,9 +149,9 @@ pub(crate) async fn alter_configs(
 }
 
 fn start_audit(call: &ApiCall, alteration: &ConfigAlteration<'_>) -> AuditedChange {
-    let resource = match alteration.resource {
-        (TOPIC_RESOURCE, name) => Resource::Topic(name),
-        (GROUP_RESOURCE, id) => Resource::Group(id),
+    let resource = match alteration.resource_type {
+        TOPIC_RESOURCE => Resource::Topic(alteration.resource_name),
+        GROUP_RESOURCE => Resource::Group(alteration.resource_name),
         _ => Resource::Cluster,
     };
     let changes = alteration.changes.iter().flatten();
@@ -197,12 +201,14 @@ fn plan_alteration(
             "Error due to duplicate config keys",
         ));
     }
-    let batch = match alteration.resource {
-        (TOPIC_RESOURCE, name) => {
+
+    let name = alteration.resource_name;
+    let batch = match alteration.resource_type {
+        TOPIC_RESOURCE => {
             let topic = authorizer.topic_with_valid_name(name)?;
             plan_topic_configs(image, topic, changes, alteration.resets_others)
         }
-        (BROKER_RESOURCE, name) => {
+        BROKER_RESOURCE => {
             authorizer.authorize_cluster()?;
             if !name.is_empty() {
                 validate_broker_id(node_id, name)?;
@@ -212,14 +218,14 @@ fn plan_alteration(
             }
             plan_broker_configs(image, changes, alteration.resets_others)
         }
-        (GROUP_RESOURCE, id) => {
-            authorize_group_resource(&authorizer, id)?;
-            plan_group_configs(image, id, changes, alteration.resets_others)
+        GROUP_RESOURCE => {
+            authorize_group_resource(&authorizer, name)?;
+            plan_group_configs(image, name, changes, alteration.resets_others)
         }
-        (other, _) => return Err(unsupported_resource_error(other)),
+        other => return Err(unsupported_resource_error(other)),
     };
     batch.map_err(|error| {
-        let code = match (&error, alteration.resource.0) {
+        let code = match (&error, alteration.resource_type) {
             // Kafka's error for a config that cannot be updated dynamically.
             (ConfigError::Unknown(_) | ConfigError::ReadOnly(_), BROKER_RESOURCE) => {
                 ResponseError::InvalidRequest
@@ -323,8 +329,12 @@ mod tests {
             ("segment.ms", ConfigChange::Set("1"), false),
         ] {
             let changes = Ok(vec![(name, change)]);
-            let alteration =
-                ConfigAlteration { resource: (TOPIC_RESOURCE, "t"), resets_others: false, changes };
+            let alteration = ConfigAlteration {
+                resource_type: TOPIC_RESOURCE,
+                resource_name: "t",
+                resets_others: false,
+                changes,
+            };
             assert_eq!(alteration.may_use_reserve(), expected);
         }
     }

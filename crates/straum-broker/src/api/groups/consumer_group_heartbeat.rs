@@ -18,6 +18,11 @@ use crate::metadata::patterns::compile_nfa;
 /// The first version in which members generate their own member ids.
 const FIRST_VERSION_WITH_CLIENT_MEMBER_IDS: i16 = 1;
 
+/// The member epochs with which a member joins, and with which a static member leaves temporarily.
+/// Any other member leaves with the epoch between the two.
+const JOIN_EPOCH: i32 = 0;
+const STATIC_LEAVE_EPOCH: i32 = -2;
+
 /// A pattern is cheap to compile up to these sizes of its text and its automaton, in bytes.
 const SMALL_PATTERN_BYTES: usize = 128;
 const SMALL_NFA_BYTES: usize = 16 * 1024;
@@ -29,10 +34,13 @@ pub(crate) async fn handle(
     let mut validity = validate_request(&request, call.context.version);
     if let Some(pattern) = &request.subscribed_topic_regex
         && validity.is_ok()
-        && request.member_epoch >= 0 // A member can leave with any pattern.
+        && request.member_epoch >= JOIN_EPOCH // A member can leave with any pattern.
         && (pattern.len() > SMALL_PATTERN_BYTES || compile_nfa(pattern, SMALL_NFA_BYTES).is_err())
     {
-        let image = call.image_where(|it| it.authorize_group(&request.group_id).is_ok()).await?;
+        // Compiling is expensive, so the client is authorized first and then waits for its turn.
+        let image = call
+            .image_where(|authorizer| authorizer.authorize_group(&request.group_id).is_ok())
+            .await?;
         if let Err(error) = call.context.authorizer(&image).authorize_group(&request.group_id) {
             return Ok(request.error_response(error));
         }
@@ -110,7 +118,7 @@ fn validate_request(
     request: &ConsumerGroupHeartbeatRequest,
     version: i16,
 ) -> Result<(), StaticApiError> {
-    let is_joining = request.member_epoch == 0;
+    let is_joining = request.member_epoch == JOIN_EPOCH;
     let invalid = |reason| Err((ResponseError::InvalidRequest, reason));
     if request.group_id.trim().is_empty() {
         return invalid("GroupId can't be empty.");
@@ -126,7 +134,9 @@ fn validate_request(
     if request.rack_id.as_ref().is_some_and(|rack| rack.trim().is_empty()) {
         return invalid("RackId must not be empty");
     }
-    if request.member_epoch < -2 || request.member_epoch == -2 && request.instance_id.is_none() {
+    if request.member_epoch < STATIC_LEAVE_EPOCH
+        || request.member_epoch == STATIC_LEAVE_EPOCH && request.instance_id.is_none()
+    {
         return invalid("MemberEpoch must be at least -1, or -2 for a static member");
     }
     if is_joining && request.rebalance_timeout_ms < 0 {

@@ -24,7 +24,7 @@ const STEP_ITEMS: usize = 1_000;
 /// An item counts once more for each this many bytes of its group id, which its command repeats.
 const GROUP_ID_BYTES_PER_ITEM: usize = 256;
 
-/// The write that deletes offsets of a group. It resolves to whether they were its last.
+/// The write that deletes offsets of a group. It resolves to whether the group has none left.
 type Deletion = BoxFuture<'static, Result<bool, ResponseError>>;
 
 pub(crate) async fn handle(
@@ -42,6 +42,7 @@ pub(crate) async fn handle(
     };
     let mut results: Vec<_> = ids.iter().map(authorize).collect();
     let mut pending: VecDeque<_> = (0..ids.len()).filter(|index| results[*index].is_ok()).collect();
+
     let mut audits: HashMap<usize, AuditedChange> = HashMap::new();
     while !pending.is_empty() {
         let indexes: Vec<_> = pending.iter().copied().take(STEP_ITEMS).collect();
@@ -50,6 +51,7 @@ pub(crate) async fn handle(
                 .entry(index)
                 .or_insert_with(|| call.context.audit(Resource::Group(&ids[index]), ""));
         }
+
         let ids = Arc::clone(&ids);
         let context = call.context.clone();
         let step = call.server.broker.run_in_coordinator(move |coordinator| {
@@ -65,6 +67,7 @@ pub(crate) async fn handle(
             });
             deletions.collect::<Vec<_>>()
         });
+
         let finished = with_coordinator_timeout(async {
             let mut finished = Vec::new();
             for deletion in step.await? {
@@ -73,8 +76,12 @@ pub(crate) async fn handle(
             Ok(finished)
         });
         match finished.await {
-            // Only the last group of a step can have offsets left.
             Ok(finished) => {
+                // A group that has offsets left stays at the front of `pending`.
+                debug_assert!(
+                    !finished.iter().rev().skip(1).any(|result| *result == Ok(false)),
+                    "only the last group of a step can have offsets left"
+                );
                 for result in finished.into_iter().filter(|result| *result != Ok(false)) {
                     let Some(index) = pending.pop_front() else { break };
                     results[index] = result.map(drop);
@@ -86,6 +93,7 @@ pub(crate) async fn handle(
             Err(error) => pending.drain(..).for_each(|index| results[index] = Err(error)),
         }
     }
+
     let results = ids.iter().zip(results).map(|(id, result)| {
         DeletableGroupResult::default()
             .with_group_id(id.clone())
@@ -111,6 +119,7 @@ fn delete(
     if group.groups.get(id).is_some_and(AnyGroup::has_members) {
         return Err(ResponseError::NonEmptyGroup);
     }
+
     let offsets = group.engine.committed_offsets(id);
     let offsets = offsets.map(|(log, _)| Command::DeleteOffset { group: id, log });
     let shares = group.engine.share_partitions(id).map(|(log, _)| {

@@ -15,8 +15,17 @@ const GROUP_KEY_TYPE: i8 = 0;
 /// Kafka's key type for a transactional id.
 const TRANSACTION_KEY_TYPE: i8 = 1;
 
+/// The first version with an error message.
+const FIRST_VERSION_WITH_MESSAGE: i16 = 1;
+
 /// The first version that can look up several coordinators in one request.
 const FIRST_BATCHED_VERSION: i16 = 4;
+
+/// The reason why a key has no coordinator.
+struct LookupError {
+    error: ResponseError,
+    reason: Option<&'static str>,
+}
 
 pub(crate) async fn handle(
     call: ApiCall,
@@ -33,7 +42,7 @@ pub(crate) async fn handle(
                 .with_node_id(BrokerId(node.id))
                 .with_host(node.host)
                 .with_port(node.port),
-            Err((error, reason)) => coordinator
+            Err(LookupError { error, reason }) => coordinator
                 .with_error_code(error.code())
                 .with_error_message(reason.map(StrBytes::from_static_str))
                 .with_node_id(BrokerId(-1))
@@ -47,7 +56,7 @@ pub(crate) async fn handle(
     };
     let response = response.with_error_code(found.error_code).with_node_id(found.node_id);
     let response = response.with_host(found.host).with_port(found.port);
-    Ok(if call.context.version > 0 {
+    Ok(if call.context.version >= FIRST_VERSION_WITH_MESSAGE {
         response.with_error_message(found.error_message)
     } else {
         response
@@ -59,7 +68,7 @@ fn find_coordinator(
     context: &RequestContext,
     key_type: i8,
     key: &str,
-) -> Result<Node, (ResponseError, Option<&'static str>)> {
+) -> Result<Node, LookupError> {
     let authorizer = context.authorizer(broker.image());
     let permission = match key_type {
         GROUP_KEY_TYPE => authorizer.authorize_group(key),
@@ -67,10 +76,10 @@ fn find_coordinator(
         _ => {
             let reason =
                 "unsupported key type: only groups and transactional ids have a coordinator";
-            return Err((ResponseError::InvalidRequest, Some(reason)));
+            return Err(LookupError { error: ResponseError::InvalidRequest, reason: Some(reason) });
         }
     };
-    permission.map_err(|error| (error, None))?;
-    let unavailable = (ResponseError::CoordinatorNotAvailable, None);
+    permission.map_err(|error| LookupError { error, reason: None })?;
+    let unavailable = LookupError { error: ResponseError::CoordinatorNotAvailable, reason: None };
     broker.coordinator_node(&context.client, Shard::for_id(key)).ok_or(unavailable)
 }

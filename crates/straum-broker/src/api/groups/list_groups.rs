@@ -37,9 +37,12 @@ pub(crate) async fn handle(
             |id: &str, group: &Option<_>| group.is_some() && authorizer.authorize_group(id).is_ok();
         groups.extend(call.read_list(read_page, is_visible).await?);
     }
-    let [states, types] = [&request.states_filter, &request.types_filter].map(|filter| {
-        filter.iter().map(|value| value.trim().to_ascii_lowercase()).collect::<HashSet<_>>()
-    });
+
+    let to_lowercase_set = |filter: &[StrBytes]| -> HashSet<_> {
+        filter.iter().map(|value| value.trim().to_ascii_lowercase()).collect()
+    };
+    let states = to_lowercase_set(&request.states_filter);
+    let types = to_lowercase_set(&request.types_filter);
     let matches = |filter: &HashSet<_>, value: &str| {
         filter.is_empty() || filter.contains(&value.to_ascii_lowercase())
     };

@@ -53,6 +53,7 @@ pub(crate) fn handle(
         }
         _ => None,
     };
+
     let validate = group.groups.offset_commit_validator(id, &committer, group.now);
     batch.sender = context.client.sender(&context.client_id);
     for topic in &request.topics {
@@ -70,6 +71,7 @@ pub(crate) fn handle(
         }));
     }
     drop(validate);
+
     let audit = if committer.generation < 0 {
         audit_offset_reset(&group, request, &admitted, context)
     } else {
@@ -85,8 +87,8 @@ pub(crate) fn handle(
 }
 
 /// Starts the audit event for a commit from outside the group. Consumers that assign partitions
-/// themselves commit in the same way as an administrator, so this ignores what only they do: moving
-/// the offsets of a group forward that has never had members.
+/// themselves commit in the same way as an administrator, so one kind of commit is not logged,
+/// which only such consumers make: moving the offsets forward in a group that never had members.
 fn audit_offset_reset(
     group: &GroupContext<'_>,
     request: &OffsetCommitRequest,
@@ -97,17 +99,18 @@ fn audit_offset_reset(
     let authorizer = context.authorizer(group.image);
     let had_members = group.groups.get(id).is_some();
     let requested = request.topics.iter().flat_map(|topic| {
-        topic
-            .partitions
-            .iter()
-            .map(|it| (topic.name.as_str(), it.partition_index, it.committed_offset))
+        topic.partitions.iter().map(|partition| {
+            (topic.name.as_str(), partition.partition_index, partition.committed_offset)
+        })
     });
+
     let mut resets = Vec::new();
     let mut moves_back = false;
     for ((topic, index, offset), _) in requested.zip(admitted).filter(|(_, result)| result.is_ok())
     {
         let Ok(log) = authorizer.log_name(topic, index) else { continue };
-        let previous = group.engine.committed_offset(id, log).map(|it| it.offset.cast_signed());
+        let previous =
+            group.engine.committed_offset(id, log).map(|committed| committed.offset.cast_signed());
         let is_backward = previous.is_some_and(|previous| offset < previous);
         moves_back |= is_backward;
         if is_backward || previous.is_none_or(|previous| had_members && offset > previous) {

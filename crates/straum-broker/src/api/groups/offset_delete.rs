@@ -34,7 +34,9 @@ pub(crate) fn handle(
     if group.groups.get(id).is_some_and(AnyGroup::has_non_consumers) {
         return Err(ResponseError::NonEmptyGroup);
     }
+
     let subscribed = group.groups.subscribed_topics(id, group.image);
+    debug_assert!(subscribed.as_ref().is_none_or(|ids| ids.is_sorted()));
     let is_consumed =
         |topic| subscribed.as_ref().is_none_or(|ids| ids.binary_search(&topic).is_ok());
     let authorizer = context.authorizer(group.image);
@@ -50,6 +52,7 @@ pub(crate) fn handle(
         Ok(())
     });
     let admitted = admitted.collect();
+
     let details = audit::list(deleted.iter().map(|(topic, index)| format!("{topic}-{index}")));
     let audit = context.audit(Resource::Group(id), details).unless(deleted.is_empty());
     if !deleted.is_empty() {

@@ -43,6 +43,8 @@ pub(crate) async fn handle(
         let groups = fetch_groups(&call, request.groups.clone(), request.require_stable).await?;
         return Ok(OffsetFetchResponse::default().with_groups(groups));
     }
+
+    // An older request is converted to a batched request with one group, and its response back.
     let topics = request.topics.as_ref().map(|topics| {
         let topic = |topic: &OffsetFetchRequestTopic| {
             OffsetFetchRequestTopics::default()
@@ -92,6 +94,7 @@ async fn fetch_groups(
             split(topics).into_iter().map(|topics| group.clone().with_topics(Some(topics))),
         );
     }
+
     let parts = call.read_each_in_coordinator(reads, move |coordinator, context, requested| {
         let response =
             OffsetFetchResponseGroup::default().with_group_id(requested.group_id.clone());
@@ -101,6 +104,8 @@ async fn fetch_groups(
         }
     });
     let mut groups = parts.await?;
+
+    // Join the parts of each group, and then of each topic. A part that has failed fails its group.
     groups.dedup_by(|part, group| {
         let is_same_group = part.group_id == group.group_id;
         if is_same_group && part.error_code != 0 {
@@ -112,9 +117,11 @@ async fn fetch_groups(
     });
     for group in &mut groups {
         group.topics.dedup_by(|part, topic| {
-            (part.name == topic.name)
-                .then(|| topic.partitions.append(&mut part.partitions))
-                .is_some()
+            let is_same_topic = part.name == topic.name;
+            if is_same_topic {
+                topic.partitions.append(&mut part.partitions);
+            }
+            is_same_topic
         });
     }
     Ok(groups)
@@ -129,6 +136,7 @@ fn split(topics: Vec<OffsetFetchRequestTopics>) -> Vec<Vec<OffsetFetchRequestTop
     for OffsetFetchRequestTopics { name, mut partition_indexes, .. } in topics {
         let seen = seen.entry(name.clone()).or_default();
         partition_indexes.retain(|index| seen.insert(*index));
+        // A topic without partitions is still listed in the response.
         let none = partition_indexes.is_empty().then_some(&[][..]);
         for indexes in partition_indexes.chunks(MAX_PARTITIONS_PER_READ).chain(none) {
             let count = indexes.len().max(1);

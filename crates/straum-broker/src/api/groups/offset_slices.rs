@@ -34,7 +34,7 @@ pub(crate) trait OffsetsRequest: CoordinatorRequest {
     /// request would repeat long ids too often.
     fn take_slices(&mut self) -> Option<Vec<Self>>;
 
-    /// Adds the response to this slice to the `response` to all earlier ones.
+    /// Adds the response to this slice to the `response` to all earlier slices.
     fn merge_response(&self, response: &mut Self::Response, own: Self::Response);
 }
 
@@ -65,7 +65,8 @@ where
     merged.unwrap_or_else(|| request.error_response(ResponseError::InvalidCommitOffsetSize))
 }
 
-/// Splits `topics`. `partitions` returns those of a topic, and `metadata` that of a partition.
+/// Splits `topics`. `partitions` returns a topic's partitions, and `metadata` a partition's
+/// metadata.
 fn split_topics<T: Clone, P>(
     topics: Vec<T>,
     id_bytes: usize,
@@ -89,8 +90,8 @@ fn split_topics<T: Clone, P>(
                 slices.push(mem::take(&mut slice));
                 items = 0;
             }
-            items +=
-                1 + (id_bytes + metadata(&partition).map_or(0, |text| text.len())) / BYTES_PER_ITEM;
+            let metadata_bytes = metadata(&partition).map_or(0, |text| text.len());
+            items += 1 + (id_bytes + metadata_bytes) / BYTES_PER_ITEM;
             taken.push(partition);
         }
         items += usize::from(taken.is_empty());

@@ -50,10 +50,10 @@ pub(crate) async fn handle(
 }
 
 fn describe_producer(state: &LogProducer) -> ProducerState {
-    let (id, epoch) = producer_to_wire(state.producer);
+    let producer = producer_to_wire(state.producer);
     ProducerState::default()
-        .with_producer_id(id)
-        .with_producer_epoch(epoch.into())
+        .with_producer_id(producer.id)
+        .with_producer_epoch(producer.epoch.into())
         .with_last_sequence(state.last_sequence.cast_signed())
         .with_last_timestamp(saturating_i64(state.time_ms))
         .with_coordinator_epoch(if state.is_transactional { 0 } else { -1 })

@@ -31,8 +31,12 @@ use crate::metadata::registers;
 /// The maximum size of a request's commands, in bytes. Its conditions repeat each name twice more.
 const MAX_COMMAND_BYTES: usize = 1 << 20;
 
-/// A mechanism and its new credential, or `None` to delete the credential.
-type CredentialChange = (ScramMechanism, Option<ScramCredential>);
+/// The change of a user's credential for one mechanism.
+struct CredentialChange {
+    scram: ScramMechanism,
+    /// The new credential, or `None` to delete the credential.
+    credential: Option<ScramCredential>,
+}
 
 /// The result for each user of a request.
 type UserResults<'a> = Vec<(&'a StrBytes, Result<(), ApiError>)>;
@@ -68,8 +72,10 @@ fn start_audits<'a>(
     call: &ApiCall,
     request: &'a AlterUserScramCredentialsRequest,
 ) -> HashMap<&'a StrBytes, AuditedChange> {
-    let deletions = request.deletions.iter().map(|it| (&it.name, "delete", it.mechanism));
-    let upsertions = request.upsertions.iter().map(|it| (&it.name, "set", it.mechanism));
+    let deletions =
+        request.deletions.iter().map(|deletion| (&deletion.name, "delete", deletion.mechanism));
+    let upsertions =
+        request.upsertions.iter().map(|upsertion| (&upsertion.name, "set", upsertion.mechanism));
     let mut audits = HashMap::new();
     for (name, action, code) in deletions.chain(upsertions).take(MAX_CHANGES_PER_WRITE) {
         let scram = ScramMechanism::ALL.into_iter().find(|scram| scram.code() == code);
@@ -102,6 +108,7 @@ fn plan_changes<'a>(
     if !request.upsertions.is_empty() {
         image.require_no_revocation(&mut batch);
     }
+
     let users = image.users();
     let deletions = request.deletions.iter().map(|deletion| validate_deletion(users, deletion));
     let upsertions = request
@@ -118,11 +125,12 @@ fn plan_changes<'a>(
         };
         changes.insert(name, change);
     }
+
     let mut results = Vec::new();
     for (name, change) in user_names(request).filter_map(|name| changes.remove_entry(name)) {
-        let result = change.map(|(scram, credential)| {
+        let result = change.map(|CredentialChange { scram, credential }| {
             let register = credentials::register_name(scram, name);
-            // The user's id comes from either credential.
+            // The user's id comes from either credential, so neither may change meanwhile.
             for scram in ScramMechanism::ALL {
                 let register = credentials::register_name(scram, name);
                 batch.require_version(&register, users.credential_version(scram, name));
@@ -163,7 +171,7 @@ fn validate_deletion(
             "Attempt to delete a user credential that does not exist",
         ));
     }
-    Ok((scram, None))
+    Ok(CredentialChange { scram, credential: None })
 }
 
 fn validate_upsertion(
@@ -184,7 +192,7 @@ fn validate_upsertion(
         let iterations = upsertion.iterations.unsigned_abs();
         let credential =
             ScramCredential::new(scram, &upsertion.salt, iterations, &upsertion.salted_password);
-        return Ok((scram, Some(credential)));
+        return Ok(CredentialChange { scram, credential: Some(credential) });
     };
     Err(ApiError::new(UnacceptableCredential, reason))
 }

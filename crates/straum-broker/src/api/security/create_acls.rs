@@ -30,10 +30,12 @@ pub(crate) async fn handle(
     let bindings: Vec<_> = bindings.collect();
     let mut results = Vec::new();
     for bindings in bindings.chunks(MAX_CHANGES_PER_WRITE) {
-        let audits: Vec<_> = bindings.iter().flatten().map(|it| audit_binding(&call, it)).collect();
+        let audits: Vec<_> =
+            bindings.iter().flatten().map(|binding| audit_binding(&call, binding)).collect();
         let created = admin.propose(|image| {
             authorized.clone()?;
-            authorize_acl_request(&call.context.authorizer(image))?; // A retry follows a revocation.
+            // Authorize again, because a revocation is what causes a retry.
+            authorize_acl_request(&call.context.authorizer(image))?;
             let mut batch = size_limited_write_batch();
             image.require_no_revocation(&mut batch);
             for binding in bindings.iter().flatten() {
@@ -72,6 +74,7 @@ fn parse_binding(creation: &AclCreation) -> Result<AclBinding, ApiError> {
     let operation = operation.ok_or_else(|| invalid("invalid ACL operation"))?;
     let permission = Permission::from_code(creation.permission_type);
     let permission = permission.ok_or_else(|| invalid("permission type must be ALLOW or DENY"))?;
+
     let name = creation.resource_name.to_string();
     if name.is_empty() {
         return Err(invalid("resource name must not be empty"));

@@ -35,11 +35,12 @@ pub(crate) async fn handle(
     let filters: Vec<_> = request.filters.iter().map(to_acl_filter).collect();
     let audits = Mutex::new(Vec::new());
     let deleted = admin.propose_large(|image| {
-        // An earlier attempt has met a conflict, and deleted nothing.
+        // Any events are from an earlier attempt, which met a conflict and deleted nothing.
         let mut audits = audits.lock().unwrap_or_else(PoisonError::into_inner);
         audits.drain(..).for_each(AuditedChange::cancel);
         authorize_acl_request(&call.context.authorizer(image))?;
         check_change_count(filters.len())?;
+
         let mut batch = size_limited_write_batch();
         let mut deleted = BTreeSet::new();
         let mut match_count = 0;
@@ -73,11 +74,13 @@ pub(crate) async fn handle(
             );
             return Err(ApiError::new(ResponseError::InvalidRequest, reason));
         }
-        // Even without a match, since a matching creation may be stuck at another broker.
+        // Record a revocation even without a match. The creation of a matching binding may be
+        // delayed at another broker, and must not take effect after this deletion.
         batch.push(&registers::set_register(registers::REVOCATIONS, b""));
         audits.extend(deleted.into_iter().map(|binding| audit_binding(&call, binding)));
         Ok((batch, results))
     });
+
     let deleted = deleted.await;
     for audit in audits.into_inner().unwrap_or_else(PoisonError::into_inner) {
         audit.finish(admin::error_code(&deleted));

@@ -8,12 +8,17 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{SaslAuthenticateRequest, SaslAuthenticateResponse};
 use tokio::time::sleep;
 
-use crate::api::call::{ApiCall, CloseConnection, PendingResponse, ResponseFramer, ready_response};
+use crate::api::call::{
+    ApiCall, CloseConnection, LENGTH_PREFIX_BYTES, PendingResponse, ResponseFramer, ready_response,
+};
 use crate::api::error_codes::ResponseErrors;
 use crate::api::server::ServerState;
 use crate::api::session::Session;
 use crate::api::wire::to_wire_string;
 use crate::auth::sasl::SaslOutcome;
+
+/// The first version with the session lifetime (KIP-368).
+const FIRST_VERSION_WITH_LIFETIME: i16 = 1;
 
 /// The delay before a failure is reported, as in Kafka
 /// (`connection.failed.authentication.delay.ms`).
@@ -44,7 +49,7 @@ pub(crate) async fn handle(
         Some(SaslOutcome::Authenticated(token, lifetime)) => {
             let lifetime = lifetime
                 .map_or(0, |remaining| remaining.as_millis().try_into().unwrap_or(i64::MAX));
-            let lifetime = if framer.version > 0 { lifetime } else { 0 };
+            let lifetime = if framer.version >= FIRST_VERSION_WITH_LIFETIME { lifetime } else { 0 };
             response.with_auth_bytes(token.into()).with_session_lifetime_ms(lifetime)
         }
         None => {
@@ -69,8 +74,8 @@ pub(crate) async fn handle_raw_token(
 ) -> PendingResponse {
     match session.authenticate(token, server).await {
         Some(SaslOutcome::Continue(server_token) | SaslOutcome::Authenticated(server_token, _)) => {
-            let mut frame = BytesMut::with_capacity(4 + server_token.len());
-            frame.put_i32(0);
+            let mut frame = BytesMut::with_capacity(LENGTH_PREFIX_BYTES + server_token.len());
+            frame.put_i32(0); // The length, which `finish` fills in.
             frame.put_slice(&server_token);
             ready_response(ResponseFramer::finish(frame, Vec::new(), ResponseErrors::default()))
         }

@@ -27,7 +27,8 @@ pub(crate) fn handle(
         return Ok(reject(call));
     };
     let request: SaslHandshakeRequest = call.decode()?;
-    let is_supported = sasl.start(&request.mechanism, call.context.version == 0, &call.server.auth);
+    let uses_raw_tokens = call.context.version == 0;
+    let is_supported = sasl.start(&request.mechanism, uses_raw_tokens, &call.server.auth);
     if !is_supported {
         let reason = "the mechanism is not enabled, or differs from that of the session";
         call.server.metrics.record_authentication(false);

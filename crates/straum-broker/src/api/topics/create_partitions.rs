@@ -31,6 +31,7 @@ pub(crate) async fn handle(
     let validate_only = request.validate_only;
     let is_strict = call.context.version >= FIRST_VERSION_WITH_QUOTA_ERROR;
     let quota = &MutationQuota::new(call, admin.image(), is_strict);
+
     let mut changes = Vec::new();
     for topic in request.topics.iter().filter(|topic| !duplicates.contains(&topic.name)) {
         changes.push(move || async move {
@@ -82,6 +83,7 @@ fn plan_new_partitions(
     if !image.has_capacity_for(count - current_count) {
         return Err(partition_limit_error());
     }
+
     let mut replicas = ReplicaPlacement::clone(&topic.replicas);
     if let Some(assignments) = &requested.assignments {
         let factor = advertised_replicas(nodes, topic, 0).len();
@@ -96,6 +98,7 @@ fn plan_new_partitions(
             replicas.assignments.insert(partition, ids);
         }
     }
+
     let mut batch = image.require_topic_unchanged(&topic.name);
     if !validate_only {
         charge(count - current_count)?;

@@ -32,6 +32,13 @@ use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::Node;
 use crate::metadata::topics::{self, MAX_PARTITIONS, ReplicaPlacement, is_valid_name};
 
+/// The partition count or replication factor with which a request asks for the broker's default.
+const DEFAULT_PARTITIONS: i32 = -1;
+const DEFAULT_FACTOR: i16 = -1;
+
+/// The first version whose response has the topic's configs (KIP-525).
+const FIRST_VERSION_WITH_CONFIGS: i16 = 5;
+
 /// The first version that can fail with `THROTTLING_QUOTA_EXCEEDED`.
 const FIRST_VERSION_WITH_QUOTA_ERROR: i16 = 6;
 
@@ -46,6 +53,7 @@ pub(crate) async fn handle(
     let validate_only = request.validate_only;
     let is_strict = call.context.version >= FIRST_VERSION_WITH_QUOTA_ERROR;
     let quota = &MutationQuota::new(call, admin.image(), is_strict);
+
     let mut creations = Vec::new();
     for topic in request.topics.iter().filter(|topic| !duplicates.contains(&topic.name)) {
         creations.push(move || async move {
@@ -73,7 +81,7 @@ pub(crate) async fn handle(
 
 fn describe_for_audit(topic: &CreatableTopic) -> String {
     let partitions = match (topic.num_partitions, topic.assignments.len()) {
-        (-1, 0) => None,
+        (DEFAULT_PARTITIONS, 0) => None,
         (count, 0) => Some(format!("partitions={count}")),
         (_, count) => Some(format!("partitions={count}")),
     };
@@ -104,8 +112,9 @@ fn plan_creation(
     authorizer
         .authorize_topic(&requested.name)
         .map_err(|error| ApiError::new(error, "authorization failed"))?;
-    let (partitions, configs) = validate_new_topic(&authorizer, image, requested)?;
+    let NewTopic { partitions, configs } = validate_new_topic(&authorizer, image, requested)?;
     let replicas = validate_replicas(image, nodes, requested)?;
+
     let mut batch = image.require_topic_unchanged(&requested.name);
     let mut result =
         CreatableTopicResult::default().with_name(requested.name.clone()).with_error_message(None);
@@ -121,11 +130,12 @@ fn plan_creation(
             &replicas,
         );
     }
+
     if !authorizer.is_allowed(Operation::DescribeConfigs, Resource::Topic(&requested.name)) {
         let error = ResponseError::TopicAuthorizationFailed.code();
         return Ok((batch, result.with_configs(None).with_topic_config_error_code(error)));
     }
-    if call.context.version >= 5 {
+    if call.context.version >= FIRST_VERSION_WITH_CONFIGS {
         result.configs = Some(describe_configs(&configs)); // Kafka's tools fail without them.
     }
     let racks = || nodes.iter().map(|node| &node.rack).collect::<HashSet<_>>().len();
@@ -136,12 +146,17 @@ fn plan_creation(
     ))
 }
 
-/// Validates a new topic, and returns its partition count and configs.
+/// The valid settings of a new topic.
+struct NewTopic {
+    partitions: u32,
+    configs: TopicConfigs,
+}
+
 fn validate_new_topic(
     authorizer: &Authorizer<'_>,
     image: &MetadataImage,
     requested: &CreatableTopic,
-) -> Result<(u32, TopicConfigs), ApiError> {
+) -> Result<NewTopic, ApiError> {
     if !is_valid_name(&requested.name) {
         let reason = "topic name must be 1 to 249 ASCII letters, digits, '.', '_' or '-', and cannot be '.' or '..'";
         return Err(ApiError::new(ResponseError::InvalidTopicException, reason));
@@ -150,10 +165,13 @@ fn validate_new_topic(
         let reason = format!("topic '{}' already exists", &*requested.name);
         return Err(ApiError::new(ResponseError::TopicAlreadyExists, reason));
     }
+
     let partitions = match (requested.num_partitions, requested.assignments.len()) {
-        (-1, 0) => Some(image.broker_configs().default_partition_count()),
+        (DEFAULT_PARTITIONS, 0) => Some(image.broker_configs().default_partition_count()),
         (partitions, 0) => u32::try_from(partitions).ok(),
-        (-1, assigned) if requested.replication_factor == -1 => u32::try_from(assigned).ok(),
+        (DEFAULT_PARTITIONS, assigned) if requested.replication_factor == DEFAULT_FACTOR => {
+            u32::try_from(assigned).ok()
+        }
         _ => {
             let reason = "with a manual assignment, the number of partitions and the replication factor must be -1";
             return Err(ApiError::new(ResponseError::InvalidRequest, reason));
@@ -164,6 +182,7 @@ fn validate_new_topic(
         let reason = format!("number of partitions must be between 1 and {MAX_PARTITIONS}");
         ApiError::new(ResponseError::InvalidPartitions, reason)
     })?;
+
     let mut configs = TopicConfigs::new(ConfigMap::new(), Arc::clone(image.broker_configs()));
     let invalid = |reason: String| ApiError::new(ResponseError::InvalidConfig, reason);
     for CreatableTopicConfig { name, value, .. } in &requested.configs {
@@ -177,7 +196,7 @@ fn validate_new_topic(
     if !image.has_capacity_for(partitions) {
         return Err(partition_limit_error());
     }
-    Ok((partitions, configs))
+    Ok(NewTopic { partitions, configs })
 }
 
 /// Validates a new topic's replication factor or manual assignment.
@@ -188,7 +207,7 @@ fn validate_replicas(
 ) -> Result<ReplicaPlacement, ApiError> {
     let Some(first) = requested.assignments.first() else {
         let factor = match requested.replication_factor {
-            -1 => image.broker_configs().default_replication_factor(),
+            DEFAULT_FACTOR => image.broker_configs().default_replication_factor(),
             factor => Some(validate_factor(factor, nodes)?),
         };
         return Ok(ReplicaPlacement { factor, ..ReplicaPlacement::default() });
@@ -197,7 +216,7 @@ fn validate_replicas(
     for assigned in &requested.assignments {
         let ids = validate_assignment(&assigned.broker_ids, nodes, 0)?;
         let is_in_range = usize::try_from(assigned.partition_index)
-            .is_ok_and(|it| it < requested.assignments.len());
+            .is_ok_and(|index| index < requested.assignments.len());
         if !is_in_range
             || ids.len() != first.broker_ids.len()
             || assignments.insert(assigned.partition_index, ids).is_some()

@@ -25,13 +25,15 @@ pub(crate) async fn handle(
     call: ApiCall,
     request: DeleteTopicsRequest,
 ) -> Result<DeleteTopicsResponse, CloseConnection> {
-    let (call, admin) = (&call, &AdminOperation::start(&call, request.timeout_ms).await?);
+    let call = &call;
+    let admin = &AdminOperation::start(call, request.timeout_ms).await?;
     let by_name = request.topic_names.into_iter();
     let by_name = by_name.map(|name| DeleteTopicState::default().with_name(Some(name)));
     let requested: Vec<_> = request.topics.into_iter().chain(by_name).collect();
     let duplicates = find_duplicates(requested.iter().filter_map(|topic| topic.name.as_ref()));
     let is_strict = call.context.version >= FIRST_VERSION_WITH_QUOTA_ERROR;
     let quota = &MutationQuota::new(call, admin.image(), is_strict);
+
     let mut deletions = Vec::new();
     let is_duplicate = |name: &TopicName| duplicates.contains(name);
     for topic in requested.iter().filter(|topic| !topic.name.as_ref().is_some_and(is_duplicate)) {
@@ -83,14 +85,11 @@ fn plan_deletion(
         return (WriteBatch::default(), error_result(requested, ResponseError::InvalidRequest));
     }
     let authorizer = call.context.authorizer(image);
-    let Some(name) = requested
-        .name
-        .as_ref()
-        .map(|name| &***name)
-        .or_else(|| authorizer.topic_name_by_id(requested.topic_id))
-    else {
+    let by_id = || authorizer.topic_name_by_id(requested.topic_id);
+    let Some(name) = requested.name.as_ref().map(|name| name.as_str()).or_else(by_id) else {
         return (WriteBatch::default(), error_result(requested, ResponseError::UnknownTopicId));
     };
+
     let may_describe = authorizer.is_allowed(Operation::Delete, Resource::Cluster)
         || authorizer.is_allowed(Operation::Describe, Resource::Topic(name));
     let topic = match authorizer.topic(name) {
@@ -100,7 +99,7 @@ fn plan_deletion(
         Err(_) if may_describe && !authorizer.topic_exists(name) => {
             Err(ResponseError::UnknownTopicOrPartition)
         }
-        // It has been deleted and recreated since the request arrived.
+        // The topic has been deleted and recreated since the request arrived.
         Ok(topic) if call.context.authorizer(first_image).topic_name_by_id(topic.id).is_none() => {
             Err(ResponseError::UnknownTopicOrPartition)
         }
@@ -109,6 +108,7 @@ fn plan_deletion(
         }
         Err(error) => Err(error),
     };
+
     let with_name =
         |result: DeletableTopicResult| result.with_name(Some(TopicName(to_wire_string(name))));
     match topic {

@@ -24,12 +24,12 @@ pub(crate) fn handle(
     request: &DescribeTopicPartitionsRequest,
     context: &RequestContext,
 ) -> DescribeTopicPartitionsResponse {
-    let (start_topic, mut start_partition) = match &request.cursor {
-        Some(cursor) => (cursor.topic_name.to_string(), cursor.partition_index),
-        None => (String::new(), 0),
-    };
+    let cursor = request.cursor.as_ref();
+    let start_topic = cursor.map_or_else(String::new, |cursor| cursor.topic_name.to_string());
+    let mut start_partition = cursor.map_or(0, |cursor| cursor.partition_index);
     let lists_cursor = |cursor: &describe_topic_partitions_request::Cursor| {
-        request.topics.is_empty() || request.topics.iter().any(|it| it.name == cursor.topic_name)
+        request.topics.is_empty()
+            || request.topics.iter().any(|topic| topic.name == cursor.topic_name)
     };
     if start_partition < 0 || !request.cursor.iter().all(lists_cursor) {
         let invalid = request.topics.iter().map(|topic| {
@@ -39,9 +39,11 @@ pub(crate) fn handle(
         });
         return DescribeTopicPartitionsResponse::default().with_topics(invalid.collect());
     }
+
     let authorizer = context.authorizer(&view.image);
     let mut names: Vec<String> = if request.topics.is_empty() {
-        // Every topic has a partition, and one more topic becomes the cursor.
+        // Each topic takes at least one partition of the page, except perhaps the first topic. One
+        // more topic is needed for the next cursor.
         let topics = authorizer.topics_from(&start_topic).take(MAX_PARTITIONS_PER_PAGE + 2);
         topics.map(|topic| topic.name.to_string()).collect()
     } else {
@@ -49,6 +51,7 @@ pub(crate) fn handle(
     };
     names.sort_unstable();
     names.dedup();
+
     let limit = usize::try_from(request.response_partition_limit).unwrap_or(0);
     let mut remaining = limit.clamp(1, MAX_PARTITIONS_PER_PAGE);
     let mut response = DescribeTopicPartitionsResponse::default();

@@ -35,7 +35,7 @@ const NOT_REQUESTED: i32 = i32::MIN;
 /// meaning.
 const FIRST_VERSION_WITH_ID_LOOKUP: i16 = 12;
 
-/// The memory of a topic, a partition and a replica in a response, in bytes.
+/// The memory of a replica, a topic and a partition in a response, in bytes.
 const REPLICA_BYTES: usize = 16;
 const TOPIC_BYTES: usize = 256;
 const PARTITION_BYTES: usize = 208;
@@ -55,6 +55,7 @@ pub(crate) async fn handle(call: ApiCall, mut request: MetadataRequest) -> Respo
     } else {
         call.expect_elements(call.server.broker.image().total_partitions() as usize);
     }
+
     let errors = auto_create_topics(&call, &request).await?;
     let view = call.cluster_view().await?;
     let authorizer = call.context.authorizer(&view.image);
@@ -98,6 +99,7 @@ fn build_response(
             failed.with_name(name).with_topic_id(id)
         }
     };
+
     let mut topics: Vec<_> = match &request.topics {
         Some(requested) => requested.iter().map(look_up).collect(),
         None => authorizer.topics_from("").map(|topic| describe_topic(nodes, topic)).collect(),
@@ -110,6 +112,7 @@ fn build_response(
                 authorizer.authorized_operations(Resource::Topic(name));
         }
     }
+
     let brokers = nodes.iter().map(|node| {
         let broker = MetadataResponseBroker::default().with_node_id(BrokerId(node.id));
         broker.with_host(node.host.clone()).with_port(node.port).with_rack(node.rack.clone())
@@ -155,6 +158,7 @@ async fn auto_create_topics(
             });
         }
     }
+
     let results = run_concurrently(call, creations).await?.into_iter();
     quota.record_throttle();
     let errors = results.filter_map(|(name, result)| match result.err()?.error {

@@ -62,18 +62,22 @@ impl<'a> MutationQuota<'a> {
 
     /// Mutes the connection for the rest of the throttle time, and returns `throttle_time_ms`.
     pub(crate) fn throttle(&self) -> i32 {
-        self.remaining().map_or(0, |(quota, time)| quota.throttle(time))
+        let Some(quota) = &self.quota else { return 0 };
+        self.remaining_time().map_or(0, |time| quota.throttle(time))
     }
 
     /// Counts a throttled request in the metrics, without muting its connection.
     pub(crate) fn record_throttle(&self) {
-        if let Some((quota, time)) = self.remaining() {
+        if let Some(quota) = &self.quota
+            && let Some(time) = self.remaining_time()
+        {
             quota.record_throttle(time);
         }
     }
 
-    fn remaining(&self) -> Option<(&Quota<'a>, Duration)> {
+    /// Returns the rest of the throttle time, or `None` if the request was not throttled.
+    fn remaining_time(&self) -> Option<Duration> {
         let until = (*self.throttled_until.lock().unwrap_or_else(PoisonError::into_inner))?;
-        Some((self.quota.as_ref()?, until.saturating_duration_since(Instant::now())))
+        Some(until.saturating_duration_since(Instant::now()))
     }
 }

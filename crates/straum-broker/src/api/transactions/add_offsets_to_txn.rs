@@ -9,6 +9,9 @@ use super::transactional::{producer_from_wire, propose_transaction_write};
 use crate::api::call::{ApiCall, CloseConnection};
 use crate::api::errors::to_error_code;
 
+/// The first version that supports `PRODUCER_FENCED`.
+const FIRST_VERSION_WITH_FENCED: i16 = 2;
+
 pub(crate) async fn handle(
     call: ApiCall,
     request: AddOffsetsToTxnRequest,
@@ -21,7 +24,8 @@ pub(crate) async fn handle(
     }
     drop(image); // The write may wait long.
     let connection = Arc::clone(&call.context.connection_state);
-    let added = propose_transaction_write(&call, call.context.version >= 2, move |broker| {
+    let supports_fenced = call.context.version >= FIRST_VERSION_WITH_FENCED;
+    let added = propose_transaction_write(&call, supports_fenced, move |broker| {
         let transactional_id = &request.transactional_id;
         let transaction = connection
             .producer_history

@@ -17,6 +17,9 @@ use crate::api::errors::to_error_code;
 use crate::api::groups::offset_slices::repeats_long_ids;
 use crate::api::write_batch::size_limited_write_batch;
 
+/// The first version that supports `PRODUCER_FENCED`.
+const FIRST_VERSION_WITH_FENCED: i16 = 2;
+
 pub(crate) async fn handle(
     call: ApiCall,
     request: AddPartitionsToTxnRequest,
@@ -39,6 +42,7 @@ pub(crate) async fn handle(
         );
     }
     drop(image); // The write may wait long.
+
     let errors: Vec<_> = logs.iter().map(|log| log.as_ref().err().copied()).collect();
     let added = match logs.into_iter().collect::<Result<BTreeSet<String>, _>>() {
         Err(_) => Err(ResponseError::OperationNotAttempted),
@@ -51,24 +55,25 @@ pub(crate) async fn handle(
                 request.v3_and_below_producer_id,
                 request.v3_and_below_producer_epoch,
             );
-            let added =
-                propose_transaction_write(&call, call.context.version >= 2, move |broker| {
-                    let transactional_id = &transactional_id;
-                    let transaction = connection
-                        .producer_history
-                        .transactions
-                        .number_for_request(broker.engine(), transactional_id);
-                    let issuer = TransactionalProducer { transactional_id, producer, transaction };
-                    let mut batch = size_limited_write_batch();
-                    batch.extend(logs.iter().map(|log| Command::AddToTransaction {
-                        issuer,
-                        participant: TransactionParticipant::Log(log),
-                    }));
-                    batch
-                });
+            let supports_fenced = call.context.version >= FIRST_VERSION_WITH_FENCED;
+            let added = propose_transaction_write(&call, supports_fenced, move |broker| {
+                let transactional_id = &transactional_id;
+                let transaction = connection
+                    .producer_history
+                    .transactions
+                    .number_for_request(broker.engine(), transactional_id);
+                let issuer = TransactionalProducer { transactional_id, producer, transaction };
+                let mut batch = size_limited_write_batch();
+                batch.extend(logs.iter().map(|log| Command::AddToTransaction {
+                    issuer,
+                    participant: TransactionParticipant::Log(log),
+                }));
+                batch
+            });
             added.await?
         }
     };
+
     let mut results = errors.into_iter().map(|error| error.map_or(added, Err));
     let topics = topics.into_iter().map(|topic| {
         let partitions = topic.partitions.iter().zip(&mut results).map(|(partition, result)| {

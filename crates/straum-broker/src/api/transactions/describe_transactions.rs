@@ -56,12 +56,12 @@ fn describe_transaction(
             .with_topic(TopicName(to_wire_string(topic)))
             .with_partitions(partitions)
     });
-    let (producer, epoch) = producer_to_wire(transaction.producer);
+    let producer = producer_to_wire(transaction.producer);
     described
         .with_transaction_state(to_wire_string(transaction_state_name(&transaction)))
         .with_transaction_timeout_ms(transaction.timeout_ms.cast_signed())
         .with_transaction_start_time_ms(transaction.started_at_ms.map_or(-1, saturating_i64))
-        .with_producer_id(producer)
-        .with_producer_epoch(epoch)
+        .with_producer_id(producer.id)
+        .with_producer_epoch(producer.epoch)
         .with_topics(topics.collect())
 }

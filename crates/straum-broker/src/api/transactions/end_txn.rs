@@ -11,6 +11,9 @@ use super::transactional::{
 use crate::api::call::{ApiCall, CloseConnection};
 use crate::background::transactions;
 
+/// The first version that supports `PRODUCER_FENCED`.
+const FIRST_VERSION_WITH_FENCED: i16 = 2;
+
 /// The first version that bumps the producer epoch.
 const FIRST_VERSION_WITH_EPOCH_BUMP: i16 = 5;
 
@@ -26,9 +29,11 @@ pub(crate) async fn handle(
         return Ok(response.with_error_code(error.code()));
     }
     drop(image); // The write may wait long.
+
     let bumps_epoch = call.context.version >= FIRST_VERSION_WITH_EPOCH_BUMP;
     let context = call.context.clone();
-    let ended = propose_transaction_write(&call, call.context.version >= 2, move |broker| {
+    let supports_fenced = call.context.version >= FIRST_VERSION_WITH_FENCED;
+    let ended = propose_transaction_write(&call, supports_fenced, move |broker| {
         let transactional_id = &request.transactional_id;
         let transaction = if bumps_epoch {
             IDENTIFIED_BY_EPOCH
@@ -55,8 +60,8 @@ pub(crate) async fn handle(
     });
     Ok(match ended.await? {
         Ok(Outcome::ProducerAssigned(next)) if bumps_epoch => {
-            let (id, epoch) = producer_to_wire(next);
-            response.with_producer_id(id).with_producer_epoch(epoch)
+            let producer = producer_to_wire(next);
+            response.with_producer_id(producer.id).with_producer_epoch(producer.epoch)
         }
         Ok(_) => response,
         Err(error) => response.with_error_code(error.code()),

@@ -41,6 +41,7 @@ pub(crate) async fn handle(
     let Ok(mut matcher) = pattern.map(Matcher::new).transpose() else {
         return Ok(response.with_error_code(ResponseError::InvalidRegularExpression.code()));
     };
+
     let states: HashSet<&str> = request.state_filters.iter().map(|state| &**state).collect();
     let producers: HashSet<_> = request.producer_id_filters.iter().collect();
     let broker = &call.server.broker;
@@ -54,6 +55,7 @@ pub(crate) async fn handle(
         });
         page.map_err(CloseConnection::from)
     };
+
     let mut is_too_expensive = false;
     let is_listed = |id: &str, transaction: &Option<straum_engine::TransactionState>| {
         let Some(transaction) = transaction else { return false };
@@ -62,7 +64,7 @@ pub(crate) async fn handle(
         let age_ms = now_ms - saturating_i64(since_ms);
         (states.is_empty() || states.contains(transaction_state_name(transaction)))
             && (producers.is_empty()
-                || producers.contains(&producer_to_wire(transaction.producer).0))
+                || producers.contains(&producer_to_wire(transaction.producer).id))
             && (request.duration_filter < 0 || age_ms > request.duration_filter)
             && call.context.authorizer(&broker.image()).authorize_transactional_id(id).is_ok()
             && matcher.as_mut().is_none_or(|matcher| {
@@ -75,14 +77,15 @@ pub(crate) async fn handle(
     if is_too_expensive {
         return Ok(response.with_error_code(ResponseError::InvalidRegularExpression.code()));
     }
+
     let listed = matching.into_iter().filter_map(|(id, transaction)| {
         let listed = TransactionState::default()
             .with_transactional_id(TransactionalId(id.into()))
-            .with_producer_id(producer_to_wire(transaction?.producer).0)
+            .with_producer_id(producer_to_wire(transaction?.producer).id)
             .with_transaction_state(transaction_state_name(&transaction?).into());
         Some(listed)
     });
-    let unknown = request.state_filters.iter().filter(|state| !STATES.contains(&&***state));
+    let unknown = request.state_filters.iter().filter(|state| !STATES.contains(&state.as_str()));
     Ok(response
         .with_unknown_state_filters(unknown.cloned().collect())
         .with_transaction_states(listed.collect()))

@@ -7,9 +7,9 @@ use straum_engine::{Outcome, ProducerEpoch, TransactionState, WriteBatch};
 use crate::api::call::{ApiCall, CloseConnection, RequestContext};
 use crate::broker::{Broker, WriteError};
 
-/// Returns whether a request of protocol version 1 may belong to a transaction that its client has
-/// since ended on another connection. Such a request must be retried, which only a client that
-/// still waits for it does.
+/// Returns whether a request of transaction protocol version 1 may belong to a transaction that its
+/// client has since ended on another connection. The caller fails such a request with a retriable
+/// error, so that it takes effect only if the client is still waiting for it, and retries.
 pub(crate) fn may_be_abandoned(
     context: &RequestContext,
     broker: &Broker,
@@ -77,7 +77,13 @@ pub(crate) fn producer_from_wire(id: ProducerId, epoch: i16) -> ProducerEpoch {
 /// The transaction number to use when the producer epoch alone identifies the transaction.
 pub(crate) const IDENTIFIED_BY_EPOCH: u64 = 0;
 
+/// A producer id and epoch in the types of a response.
+pub(crate) struct WireProducer {
+    pub(crate) id: ProducerId,
+    pub(crate) epoch: i16,
+}
+
 /// Converts a producer id and epoch for a response.
-pub(crate) fn producer_to_wire(producer: ProducerEpoch) -> (ProducerId, i16) {
-    (ProducerId(producer.id.cast_signed()), producer.epoch.cast_signed())
+pub(crate) fn producer_to_wire(producer: ProducerEpoch) -> WireProducer {
+    WireProducer { id: ProducerId(producer.id.cast_signed()), epoch: producer.epoch.cast_signed() }
 }

@@ -47,6 +47,7 @@ pub(crate) fn handle(
         _ if may_be_abandoned(context, broker, transactional_id) => transactions::NO_TRANSACTION,
         _ => transactions::current_transaction_number(broker.engine(), transactional_id),
     };
+
     let mut group = coordinator.group(id)?;
     let is_share_group = group.is_share_group(id);
     let committer = OffsetCommitter {
@@ -60,6 +61,7 @@ pub(crate) fn handle(
     let has_member = committer.generation >= 0
         || !committer.member_id.is_empty()
         || committer.instance_id.is_some();
+
     let authorizer = context.authorizer(group.image);
     let mut batch = size_limited_write_batch();
     let mut admitted = Vec::new();
@@ -90,6 +92,7 @@ pub(crate) fn handle(
         }));
     }
     drop(validate);
+
     let written = group.propose(batch);
     let request = Arc::clone(request);
     Ok(Box::pin(async move {
