@@ -167,7 +167,8 @@ async fn start_request(
              sends none if --tls-client-ca lacks its issuer, or if its key is DSA, Ed448 or RSA-PSS"
         } else {
             session.report_failure(server, "none", None, "sent a request without a SASL session");
-            "before SASL authentication: set security.protocol to SASL_SSL or SASL_PLAINTEXT on the client"
+            "before SASL authentication: set security.protocol to SASL_SSL or SASL_PLAINTEXT on \
+             the client"
         };
         return Err(CloseConnection(format!("received {} request {reason}", api_name(key))));
     }
@@ -207,7 +208,7 @@ async fn start_request(
         return Err(CloseConnection("too many elements in a request before authentication".into()));
     }
     if let Some(position) = shape.tagged_fields_at {
-        // Replace the request's trailing tagged fields with a count of zero.
+        // The request's tagged fields are not validated, so replace them with a count of zero.
         call.body = [&call.body[..position], &[0]].concat().into();
     }
 

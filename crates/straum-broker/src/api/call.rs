@@ -278,12 +278,12 @@ pub type GroupHandler<Q, T> =
 pub type ResponseAfterWrite<A> = BoxFuture<'static, Result<A, ResponseError>>;
 
 /// A rebalance request that the group coordinator has accepted.
-struct StartedRebalance<A, L> {
+struct StartedRebalance<A> {
     pending: DelayedResponse<A>,
     /// Whether the response is available at once.
     is_ready: bool,
     /// Identifies the load of the group's shard in which the request was accepted.
-    load_id: L,
+    load_id: u64,
 }
 
 /// Admission and decoding.

@@ -1,5 +1,5 @@
-//! Finds the error codes in a response, for the metrics and the audit log. A response type cannot be
-//! encoded unless it is listed here.
+//! Finds the error codes in a response, for the metrics and the audit log. A response type cannot
+//! be encoded unless it is listed here.
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages;

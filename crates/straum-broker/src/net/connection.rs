@@ -85,7 +85,8 @@ const TLS_HANDSHAKE_PREFIX: usize = 0x1603;
 const PRODUCE_PREFIX: [u8; 2] = (ApiKey::Produce as i16).to_be_bytes();
 
 /// The reason for closing a connection that the memory budget has evicted.
-const EVICTED: &str = "the broker needs the memory that this client holds: the client or the storage is slow, or the broker's --memory is too small";
+const EVICTED: &str = "the broker needs the memory that this client holds: the client or the \
+     storage is slow, or the broker's --memory is too small";
 
 /// The reason a connection was closed.
 #[derive(Debug)]
@@ -284,7 +285,8 @@ async fn wait_for_writer_stop(stop: oneshot::Receiver<()>) {
 fn frame_too_large_error(bytes: usize, limit: usize) -> CloseConnection {
     CloseConnection(match bytes >> 16 {
         TLS_ALERT_PREFIX | TLS_HANDSHAKE_PREFIX => {
-"received a TLS handshake on a plaintext listener: check the client's security.protocol and port".into()
+"received a TLS handshake on a plaintext listener: check the client's security.protocol \
+ and port".into()
 }
         _ => format!("request size of {bytes} bytes exceeds the limit of {limit} bytes"),
     })
@@ -311,7 +313,8 @@ struct RequestReader<'a, R> {
     buffer: BytesMut,
     /// Whether the client has had nothing more to send since the last request began.
     was_idle: bool,
-    /// Whether a quota or a lack of memory has delayed a request since the connection was last idle.
+    /// Whether a quota or a lack of memory has delayed a request since the connection was last
+    /// idle.
     was_delayed: bool,
     identity: &'a Identity,
     account: &'a Arc<Account>,

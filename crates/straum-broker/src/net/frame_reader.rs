@@ -2,7 +2,8 @@
 //!
 //! A batch is read only once everything before it has been written. A response of any size
 //! therefore uses little memory, and the bytes are still in the CPU cache when they are written.
-//! If there is memory to spare, another thread reads the next batches of a large response meanwhile.
+//! If there is memory to spare, another thread reads the next batches of a large response
+//! meanwhile.
 
 use std::mem;
 use std::sync::Arc;

@@ -259,7 +259,8 @@ impl TlsAcceptor {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         if first != [HANDSHAKE_CONTENT_TYPE] {
-            let reason = "received plaintext on a TLS listener: check the client's security.protocol and port";
+            let reason = "received plaintext on a TLS listener: check the client's \
+                 security.protocol and port";
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
         LazyConfigAcceptor::new(Acceptor::default(), stream).await

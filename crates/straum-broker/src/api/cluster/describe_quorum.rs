@@ -1,5 +1,5 @@
-//! `DescribeQuorum`: describes the brokers as the voters of a metadata quorum (KIP-595). There is no
-//! such quorum, but every live broker can change metadata, and none lags behind what it reports.
+//! `DescribeQuorum`: describes the brokers as the voters of a metadata quorum (KIP-595). There is
+//! no such quorum, but every live broker can change metadata, and none lags behind what it reports.
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::describe_quorum_response::{

@@ -1,4 +1,5 @@
-//! `AlterClientQuotas`: sets and removes quotas (KIP-546). Each entity succeeds or fails as a whole.
+//! `AlterClientQuotas`: sets and removes quotas (KIP-546). Each entity succeeds or fails as a
+//! whole.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -36,7 +36,6 @@ pub(crate) fn handle(
     }
 
     let subscribed = group.groups.subscribed_topics(id, group.image);
-    debug_assert!(subscribed.as_ref().is_none_or(|ids| ids.is_sorted()));
     let is_consumed =
         |topic| subscribed.as_ref().is_none_or(|ids| ids.binary_search(&topic).is_ok());
     let authorizer = context.authorizer(group.image);

@@ -88,7 +88,8 @@ const MAX_BYTES_PER_WRITE: usize = 4 * 1024 * 1024;
 
 const TOO_LARGE_TO_CONVERT: StaticApiError = (
     ResponseError::MessageTooLarge,
-    "the records are too large to decompress or recompress: send smaller batches, or raise the broker's --memory",
+    "the records are too large to decompress or recompress: send smaller batches, or raise the \
+     broker's --memory",
 );
 
 const NO_TRANSACTIONAL_ID: StaticApiError = (
@@ -756,7 +757,8 @@ fn outcome_to_base_offset(outcome: Option<Outcome>, version: i16) -> Result<u64,
             };
             (
                 error,
-                "the partition was not added to an open transaction, or the sequence number is from an earlier one",
+                "the partition was not added to an open transaction, or the sequence number is \
+                 from an earlier one",
             )
         }
         // This broker will have caught up with the transaction by the time the client retries.

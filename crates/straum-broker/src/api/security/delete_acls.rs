@@ -21,7 +21,8 @@ use crate::api::write_batch::size_limited_write_batch;
 use crate::audit::AuditedChange;
 use crate::metadata::{acls, registers};
 
-/// The maximum number of bindings that the filters of a request match, in total. Kafka allows 10,000.
+/// The maximum number of bindings that the filters of a request match, in total. Kafka allows
+/// 10,000.
 const MAX_DELETED_BINDINGS: usize = 2_000;
 
 /// A binding counts once more toward that limit for each multiple of this size, in bytes.

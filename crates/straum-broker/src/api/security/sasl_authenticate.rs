@@ -28,7 +28,8 @@ const FAILURE_DELAY: Duration = Duration::from_millis(100);
 pub(crate) fn reject(call: &ApiCall) -> PendingResponse {
     let error_code = ResponseError::IllegalSaslState.code();
     let response = SaslAuthenticateResponse::default().with_error_code(error_code);
-    let reason = "unexpected SaslAuthenticate request: the client is already authenticated or did not send SaslHandshake";
+    let reason = "unexpected SaslAuthenticate request: the client is already authenticated or \
+         did not send SaslHandshake";
     ready_response(
         call.response_framer().encode(&response.with_error_message(Some(to_wire_string(reason)))),
     )

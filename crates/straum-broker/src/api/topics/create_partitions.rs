@@ -76,7 +76,8 @@ fn plan_new_partitions(
     let count = u32::try_from(requested.count).unwrap_or(0);
     if count <= current_count || count > MAX_PARTITIONS {
         let reason = format!(
-            "partition count must be greater than the current {current_count} and at most {MAX_PARTITIONS}"
+            "partition count must be greater than the current {current_count} and at most \
+             {MAX_PARTITIONS}"
         );
         return Err(ApiError::new(ResponseError::InvalidPartitions, reason));
     }

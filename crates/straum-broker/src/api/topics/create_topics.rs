@@ -158,7 +158,8 @@ fn validate_new_topic(
     requested: &CreatableTopic,
 ) -> Result<NewTopic, ApiError> {
     if !is_valid_name(&requested.name) {
-        let reason = "topic name must be 1 to 249 ASCII letters, digits, '.', '_' or '-', and cannot be '.' or '..'";
+        let reason = "topic name must be 1 to 249 ASCII letters, digits, '.', '_' or '-', and \
+             cannot be '.' or '..'";
         return Err(ApiError::new(ResponseError::InvalidTopicException, reason));
     }
     if authorizer.topic(&requested.name).is_ok() {
@@ -173,7 +174,8 @@ fn validate_new_topic(
             u32::try_from(assigned).ok()
         }
         _ => {
-            let reason = "with a manual assignment, the number of partitions and the replication factor must be -1";
+            let reason = "with a manual assignment, the number of partitions and the replication \
+                 factor must be -1";
             return Err(ApiError::new(ResponseError::InvalidRequest, reason));
         }
     };
@@ -221,7 +223,8 @@ fn validate_replicas(
             || ids.len() != first.broker_ids.len()
             || assignments.insert(assigned.partition_index, ids).is_some()
         {
-            let reason = "a manual assignment must list each partition from 0 up once, all with the same number of replicas";
+            let reason = "a manual assignment must list each partition from 0 up once, all with \
+                 the same number of replicas";
             return Err(ApiError::new(ResponseError::InvalidReplicaAssignment, reason));
         }
     }

@@ -17,12 +17,16 @@ const ALWAYS_ACCEPTED_FACTOR: usize = 3;
 /// Checks a replication factor against the live brokers.
 pub(crate) fn validate_factor(factor: i16, nodes: &[Node]) -> Result<u16, ApiError> {
     let max = nodes.len().max(ALWAYS_ACCEPTED_FACTOR);
-    u16::try_from(factor).ok().filter(|factor| (1..=max).contains(&usize::from(*factor))).ok_or_else(|| {
-        let reason = format!(
-            "replication factor {factor} is not between 1 and {max}, the greater of the number of brokers and {ALWAYS_ACCEPTED_FACTOR}"
-        );
-        ApiError::new(ResponseError::InvalidReplicationFactor, reason)
-    })
+    u16::try_from(factor)
+        .ok()
+        .filter(|factor| (1..=max).contains(&usize::from(*factor)))
+        .ok_or_else(|| {
+            let reason = format!(
+                "replication factor {factor} is not between 1 and {max}, the greater of the number \
+             of brokers and {ALWAYS_ACCEPTED_FACTOR}"
+            );
+            ApiError::new(ResponseError::InvalidReplicationFactor, reason)
+        })
 }
 
 /// Checks that an assignment lists distinct live brokers. A partition with more replicas than there
