@@ -17,7 +17,7 @@ use kafka_protocol::messages::{
 use straum_engine::{Offset, ShareAction};
 
 use super::share_fetch::start_offsets;
-use super::share_offset_changes::{prepare_group, write_changes};
+use super::share_offset_changes::{Change, prepare_group, write_changes};
 use crate::api::call::{ApiCall, CloseConnection};
 use crate::api::errors::{ApiError, ErrorFields};
 use crate::audit::{self, RateLimit};
@@ -35,7 +35,8 @@ pub(crate) async fn handle(
     };
     let mut plan = Plan::default();
     let authorizer = call.context.authorizer(&image);
-    let topics = request.topics.iter().map(|it| plan.add(it, authorizer.topic(&it.topic_name)));
+    let topics =
+        request.topics.iter().map(|topic| plan.add(topic, authorizer.topic(&topic.topic_name)));
     let topics = topics.collect();
     if let Err(error) = start_other_partitions(&call, id, &plan).await? {
         return Ok(error_response(error));
@@ -44,7 +45,8 @@ pub(crate) async fn handle(
     let audit = call.context.audit(Resource::Group(id), audit::list(&plan.details));
     let audit = audit.unless(plan.offsets.is_empty()).with_rate_limit(Some(RateLimit::Generous));
     let seek = |(log, offset): (&&str, &Offset)| {
-        ((*log).to_owned(), ShareAction::Seek { offset: *offset, if_absent: false })
+        let action = ShareAction::Seek { offset: *offset, if_absent: false };
+        Change { log: (*log).to_owned(), action }
     };
     let changes: Vec<_> = plan.offsets.iter().map(seek).collect();
     let response = match write_changes(&call, id, &changes).await {
@@ -62,8 +64,14 @@ struct Plan<'a> {
     offsets: BTreeMap<&'a str, Offset>,
     /// The description of each change, for the audit log.
     details: Vec<String>,
-    /// The topics by name, each with the indexes of the partitions that change.
-    topics: BTreeMap<&'a str, (&'a Topic, BTreeSet<i32>)>,
+    /// The topics that change, by name.
+    topics: BTreeMap<&'a str, ChangedTopic<'a>>,
+}
+
+struct ChangedTopic<'a> {
+    topic: &'a Topic,
+    /// The indexes of the partitions that change.
+    partitions: BTreeSet<i32>,
 }
 
 impl<'a> Plan<'a> {
@@ -96,7 +104,8 @@ impl<'a> Plan<'a> {
         let log = topic.log_name(index).ok_or(ResponseError::UnknownTopicOrPartition)?;
         let offset = requested.start_offset.try_into().or(Err(ResponseError::InvalidRequest))?;
         self.offsets.insert(log, offset);
-        self.topics.entry(&topic.name).or_insert((topic, BTreeSet::new())).1.insert(index);
+        let unchanged = ChangedTopic { topic, partitions: BTreeSet::new() };
+        self.topics.entry(&topic.name).or_insert(unchanged).partitions.insert(index);
         self.details.push(format!("{}-{index}={offset}", topic.name));
         Ok(())
     }
@@ -109,8 +118,8 @@ async fn start_other_partitions(
     id: &GroupId,
     plan: &Plan<'_>,
 ) -> Result<Result<(), ApiError>, CloseConnection> {
-    for (topic, named) in plan.topics.values() {
-        if named.len() < topic.partition_count() as usize
+    for ChangedTopic { topic, partitions } in plan.topics.values() {
+        if partitions.len() < topic.partition_count() as usize
             && let Err(error) = start_offsets::initialize(call, id, topic).await?
         {
             return Ok(Err(ApiError::from(error)));

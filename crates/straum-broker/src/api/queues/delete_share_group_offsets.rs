@@ -1,5 +1,5 @@
-//! `DeleteShareGroupOffsets`: makes a share group that has no members forget topics (KIP-932). If it
-//! reads one again, it starts where `share.auto.offset.reset` says.
+//! `DeleteShareGroupOffsets`: makes a share group that has no members forget topics (KIP-932). If
+//! it reads one again, it starts where `share.auto.offset.reset` says.
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::delete_share_group_offsets_response::DeleteShareGroupOffsetsResponseTopic;
@@ -8,7 +8,7 @@ use kafka_protocol::messages::{
 };
 use straum_engine::ShareAction;
 
-use super::share_offset_changes::{prepare_group, write_changes};
+use super::share_offset_changes::{Change, prepare_group, write_changes};
 use crate::api::call::{ApiCall, CloseConnection};
 use crate::api::duplicates::distinct;
 use crate::api::errors::{ApiError, ErrorFields};
@@ -46,7 +46,7 @@ pub(crate) async fn handle(
                 let reason = "There is no offset information to delete.";
                 return Err(ApiError::new(ResponseError::UnknownTopicOrPartition, reason));
             }
-            changes.extend(logs.into_iter().map(|log| (log, ShareAction::Delete)));
+            changes.extend(logs.into_iter().map(|log| Change { log, action: ShareAction::Delete }));
             Ok(())
         });
         let error = ErrorFields::from(result);

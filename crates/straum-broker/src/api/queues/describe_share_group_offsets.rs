@@ -11,7 +11,7 @@ use kafka_protocol::messages::describe_share_group_offsets_response::{
     DescribeShareGroupOffsetsResponseTopic as TopicOffsets,
 };
 use kafka_protocol::messages::{
-    DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse, TopicName,
+    DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse, GroupId, TopicName,
 };
 
 use crate::api::call::{
@@ -32,6 +32,15 @@ const TOPIC_BYTES: usize = 384;
 
 /// The indexes of partitions, by topic.
 type Partitions = Vec<(TopicName, Vec<i32>)>;
+
+/// A topic whose offsets are read for a group.
+#[derive(Clone)]
+struct GroupTopic {
+    /// The group's position in the response.
+    position: usize,
+    group: GroupId,
+    name: TopicName,
+}
 
 pub(crate) async fn handle(
     call: ApiCall,
@@ -78,16 +87,18 @@ async fn read_groups(
     for (position, Owning { value: selected, .. }) in selections.await?.into_iter().enumerate() {
         groups[position].error_code = to_error_code(&selected);
         for (name, indexes) in selected.unwrap_or_default() {
-            topics.push(((position, groups[position].group_id.clone(), name), indexes));
+            let group = groups[position].group_id.clone();
+            topics.push((GroupTopic { position, group, name }, indexes));
         }
     }
-    let read = call.read_each_partition(topics.into_iter(), |broker, context, key, index| {
-        let (_, group, topic) = key;
-        Owning { value: read_partition(broker, context, group, (topic, *index)), bytes: 0 }
-    });
+    let read =
+        call.read_each_partition(topics.into_iter(), |broker, context, topic, index| Owning {
+            value: read_partition(broker, context, &topic.group, &topic.name, *index),
+            bytes: 0,
+        });
     let topics = read.await?;
     let authorizer = call.context.authorizer(&image);
-    for ((position, _, name), partitions) in topics {
+    for (GroupTopic { position, name, .. }, partitions) in topics {
         let id = authorizer.topic(&name).map(|topic| topic.id).unwrap_or_default();
         let partitions = partitions.into_iter().map(|partition| partition.value).collect();
         let topic = TopicOffsets::default().with_topic_name(name).with_topic_id(id);
@@ -96,8 +107,8 @@ async fn read_groups(
     Ok(())
 }
 
-/// Returns the requested partitions. If there is no list, those are all in which the group has
-/// state, and that the client may describe.
+/// Returns the requested partitions. If there is no list, returns all partitions in which the
+/// group has state and that the client may describe.
 fn select_partitions(
     coordinator: &mut CoordinatorContext<'_>,
     context: &RequestContext,
@@ -109,7 +120,7 @@ fn select_partitions(
     if let Some(topics) = &requested.topics {
         return Ok(topics
             .iter()
-            .map(|it| (it.topic_name.clone(), it.partitions.clone()))
+            .map(|topic| (topic.topic_name.clone(), topic.partitions.clone()))
             .collect());
     }
     let authorizer = context.authorizer(group.image);
@@ -129,7 +140,8 @@ fn read_partition(
     broker: &Broker,
     context: &RequestContext,
     group: &str,
-    (topic, index): (&str, i32),
+    topic: &str,
+    index: i32,
 ) -> PartitionOffsets {
     let unknown =
         PartitionOffsets::default().with_partition_index(index).with_start_offset(-1).with_lag(-1);

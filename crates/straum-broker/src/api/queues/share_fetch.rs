@@ -60,6 +60,16 @@ const PARTITION_BYTES: usize = 384;
 /// The memory for each acknowledgement type in a request, which may become a range, in bytes.
 const ACKNOWLEDGEMENT_BYTES: usize = 64;
 
+/// The number of acknowledgement types that take about as long to process as one partition.
+const ACKNOWLEDGEMENTS_PER_ELEMENT: usize = 100;
+
+/// Kafka's acknowledgement types.
+const ACKNOWLEDGE_GAP: i8 = 0;
+const ACKNOWLEDGE_ACCEPT: i8 = 1;
+const ACKNOWLEDGE_RELEASE: i8 = 2;
+const ACKNOWLEDGE_REJECT: i8 = 3;
+const ACKNOWLEDGE_RENEW: i8 = 4;
+
 /// The number of partitions that one job examines.
 const MAX_PARTITIONS_PER_JOB: usize = 256;
 
@@ -78,7 +88,8 @@ const RETRY_TIME: Duration = Duration::from_millis(500);
 /// What is read beyond the estimated size of the wanted records, in bytes.
 const READ_MARGIN_BYTES: u64 = 32 * 1024;
 
-/// The factor by which that grows after each attempt in vain, as within a large aborted transaction.
+/// The factor by which that margin grows after each attempt that acquires nothing, as happens
+/// within a large aborted transaction.
 const READ_MARGIN_GROWTH: u64 = 8;
 
 pub(crate) fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection> {
@@ -136,16 +147,18 @@ fn parse_acknowledgements(
     {
         let first = u64::try_from(*first_offset).ok().filter(|first| *first >= end)?;
         end = u64::try_from(*last_offset).ok().filter(|last| *last >= first)? + 1;
+        // A batch has one type for all its offsets, or one type for each offset.
         let step = match types.len() as u64 {
             1 => end - first,
             count => (count == end - first).then_some(1)?,
         };
         for (kind, index) in types.iter().zip(0..) {
-            let transition = match kind {
-                0 | 1 => Transition::Accept, // Type 0 marks a gap, which needs no dead letter.
-                2 => Transition::Release,
-                3 => Transition::Reject,
-                4 if may_renew => Transition::Renew,
+            let transition = match *kind {
+                // A gap is accepted, because it needs no dead letter.
+                ACKNOWLEDGE_GAP | ACKNOWLEDGE_ACCEPT => Transition::Accept,
+                ACKNOWLEDGE_RELEASE => Transition::Release,
+                ACKNOWLEDGE_REJECT => Transition::Reject,
+                ACKNOWLEDGE_RENEW if may_renew => Transition::Renew,
                 _ => return None,
             };
             push_transition(&mut transitions, first + index..first + index + step, transition);
@@ -178,8 +191,27 @@ type Turn = OwnedMutexGuard<Vec<Weak<Transitions>>>;
 struct Candidate {
     id: PartitionId,
     log: Box<str>,
-    /// The number of its records that the request accepts, which makes room for others.
+    /// The number of its records that the request accepts, which frees capacity for others.
     accepted: u64,
+}
+
+/// A selection that has been started, and the read that completes it, if any is needed.
+struct PlannedSelection {
+    selection: Selection,
+    read: Option<TransactionalReadPlan>,
+}
+
+/// The result of one attempt to acquire records.
+struct Attempt {
+    has_acquired: bool,
+    /// What to wait for before the next attempt.
+    delayed: Arc<DelayedFetch>,
+}
+
+/// The partitions of a topic in which a group has no share-partition yet.
+struct MissingPartitions<'a> {
+    topic: &'a Topic,
+    ids: Vec<PartitionId>,
 }
 
 /// The records that a fetch has selected in a partition.
@@ -228,7 +260,8 @@ impl Group {
         let budget = in_flight_budget(broker.state_limit_bytes());
         let allowance = broker.engine().in_flight_allowance(&self.id, budget);
         let accepted = accepted.min(share.in_flight_count());
-        // Beyond the budget, new records wait for the released ones, or those would pile up.
+        // Beyond the budget, no new record is acquired until the released records have been
+        // delivered again. Otherwise the released records would pile up.
         let must_shrink = allowance == 0 && share.available_count() > 0;
         let max_in_flight = if must_shrink { 0 } else { u64::from(self.settings.max_in_flight) };
         Capacity {
@@ -244,7 +277,7 @@ impl Group {
     }
 
     /// Returns whether a partition may have records to acquire or skip, and otherwise waits for
-    /// some. One without a share-partition needs attention too.
+    /// some. Also returns `true` if the share-partition has yet to be created.
     fn examine(&self, broker: &Broker, candidate: &Candidate) -> bool {
         let Candidate { log, accepted, .. } = candidate;
         let Some(share) = broker.engine().share_partition(&self.id, log) else { return true };
@@ -264,7 +297,7 @@ impl Group {
         Candidate { log, accepted, .. }: &Candidate,
         proposed: &[Arc<Transitions>],
         allowance: Allowance,
-    ) -> Option<(Selection, Option<TransactionalReadPlan>)> {
+    ) -> Option<PlannedSelection> {
         let engine = broker.engine();
         let readable = self.readable(broker, log);
         let share = engine.share_partition(&self.id, log)?;
@@ -272,7 +305,7 @@ impl Group {
         let selection = Selection::new(share, proposed, readable, capacity, allowance);
         let Some((from, bounds)) = selection.next_offset().zip(engine.bounds(log)) else {
             self.wait_for(broker, log);
-            return Some((selection, None));
+            return Some(PlannedSelection { selection, read: None });
         };
         // `MaxBytes` is 50 MiB by default, which is far more than `MaxRecords` usually takes.
         let record_bytes =
@@ -280,15 +313,16 @@ impl Group {
         let wanted_bytes = (record_bytes + record_bytes / 4).saturating_mul(allowance.records);
         let max_bytes = wanted_bytes.saturating_add(self.read_margin_bytes).min(allowance.bytes);
         let budget = &mut ReadBudget::new(max_bytes, 0);
-        let (records, aborted) = if self.settings.is_read_committed {
-            (
-                engine.read_committed(log, from, max_bytes, budget),
-                engine.aborted_transactions(log, from),
-            )
+
+        let is_read_committed = self.settings.is_read_committed;
+        let records = if is_read_committed {
+            engine.read_committed(log, from, max_bytes, budget)
         } else {
-            (engine.read(log, from, max_bytes, budget), None)
+            engine.read(log, from, max_bytes, budget)
         };
-        Some((selection, records.map(|records| TransactionalReadPlan { records, aborted })))
+        let aborted = if is_read_committed { engine.aborted_transactions(log, from) } else { None };
+        let read = records.map(|records| TransactionalReadPlan { records, aborted });
+        Some(PlannedSelection { selection, read })
     }
 }
 
@@ -319,15 +353,14 @@ impl<'a> Exchange<'a> {
         session: Arc<ShareSession>,
         received_at: Instant,
     ) -> Self {
-        let (partitions, acknowledgements, response) = Default::default();
         Self {
             call,
             request,
             session,
             received_at,
-            partitions,
-            acknowledgements,
-            response,
+            partitions: Vec::new(),
+            acknowledgements: BTreeMap::new(),
+            response: ShareResponse::default(),
             should_retry: false,
             has_waited: false,
             quota: None,
@@ -360,9 +393,11 @@ impl<'a> Exchange<'a> {
                 limits.max_records = 0;
             }
         }
+
         let served = self.serve(limits).await;
         if self.request.epoch == FINAL_EPOCH {
-            tokio::spawn(call.server.share_sessions.close(&self.session)).await.ok(); // Outlives the connection.
+            // A task of its own completes the release even if the connection closes.
+            tokio::spawn(call.server.share_sessions.close(&self.session)).await.ok();
         }
         let is_throttled = self.response.throttle_time_ms != 0;
         let response = served.and_then(|()| self.response.encode(call));
@@ -383,7 +418,7 @@ impl<'a> Exchange<'a> {
         let types: usize =
             self.request.acknowledgements().map(|batch| batch.acknowledge_types.len()).sum();
         call.reserve(count * PARTITION_BYTES + types * ACKNOWLEDGEMENT_BYTES).await?;
-        if call.expect_elements(count + types / 100) {
+        if call.expect_elements(count + types / ACKNOWLEDGEMENTS_PER_ELEMENT) {
             tokio::task::yield_now().await;
         }
         let wants_records = |limits: FetchLimits| limits.max_records > 0 && limits.max_bytes > 0;
@@ -392,12 +427,16 @@ impl<'a> Exchange<'a> {
             self.partitions = self.session.next_partitions(count);
         }
         let named = self.partitions.iter().chain(self.request.partitions.keys());
-        let image =
-            call.image_where(|it| named.copied().all(|id| find_partition(it, id).is_ok())).await?;
+        let image = call
+            .image_where(|authorizer| {
+                named.copied().all(|id| find_partition(authorizer, id).is_ok())
+            })
+            .await?;
         // `latest` must be resolved now, even if other partitions have enough records for a while.
         if self.request.partitions.values().any(Vec::is_empty) {
             self.initialize(&call.context.authorizer(&image)).await?;
         }
+
         let settings = image.group_settings(&self.request.group).share;
         for (id, batches) in mem::take(&mut self.request.partitions) {
             if self.request.epoch == INITIAL_EPOCH || self.request.limits.is_none() {
@@ -409,7 +448,9 @@ impl<'a> Exchange<'a> {
             if batches.is_empty() {
                 continue;
             }
-            let renews = |it: &Transitions| it.iter().any(|(_, it)| *it == Transition::Renew);
+            let renews = |parsed: &Transitions| {
+                parsed.iter().any(|(_, transition)| *transition == Transition::Renew)
+            };
             match parse_acknowledgements(&batches, self.request.is_renewal) {
                 None => self.fail_acknowledgement(id, ResponseError::InvalidRequest),
                 Some(parsed) if renews(&parsed) && !settings.allows_renewal => {
@@ -425,7 +466,8 @@ impl<'a> Exchange<'a> {
         self.partition(id).acknowledge_error_code = error.code();
     }
 
-    /// Makes attempts until records are acquired or time is up, and the acknowledgements are written.
+    /// Makes attempts until records are acquired or time is up, and the acknowledgements are
+    /// written.
     async fn serve(&mut self, limits: FetchLimits) -> Result<(), CloseConnection> {
         let deadline = self.received_at + Duration::from_millis(limits.max_wait_ms).min(MAX_WAIT);
         let call = self.call;
@@ -433,7 +475,7 @@ impl<'a> Exchange<'a> {
         let connection = &call.context.connection_state;
         let started_at = Instant::now();
         loop {
-            let (delayed, has_acquired) = self.attempt(limits).await?;
+            let Attempt { has_acquired, delayed } = self.attempt(limits).await?;
             if has_acquired {
                 self.session.rotate();
                 return Ok(());
@@ -444,13 +486,14 @@ impl<'a> Exchange<'a> {
             if !self.acknowledgements.is_empty() || self.should_retry && may_retry {
                 continue;
             }
-            let has_failed = |it: &PartitionResponse| {
-                it.fetch_error_code == ResponseError::KafkaStorageError.code()
+            let has_failed = |partition: &PartitionResponse| {
+                partition.fetch_error_code == ResponseError::KafkaStorageError.code()
             };
             // Clients repeat a failed fetch at once, so an early response would make them spin.
             if !can_acquire && !self.response.partitions.values().any(has_failed) {
                 return Ok(());
             }
+
             let account = call.scope.memory.account();
             let _blocked = account.blocked(BlockedOn::LongPoll);
             let is_woken = tokio::select! {
@@ -467,12 +510,8 @@ impl<'a> Exchange<'a> {
         }
     }
 
-    /// Selects records, and writes their acquisition with the pending acknowledgements. Returns
-    /// what to wait for, and whether any record was acquired.
-    async fn attempt(
-        &mut self,
-        limits: FetchLimits,
-    ) -> Result<(Arc<DelayedFetch>, bool), CloseConnection> {
+    /// Selects records, and writes their acquisition with the pending acknowledgements.
+    async fn attempt(&mut self, limits: FetchLimits) -> Result<Attempt, CloseConnection> {
         let acknowledging = if self.acknowledgements.is_empty() {
             None
         } else {
@@ -491,31 +530,35 @@ impl<'a> Exchange<'a> {
         });
         self.response.lock_duration_ms = group.settings.lock_duration_ms;
         self.should_retry = false;
+
         let mut candidates = VecDeque::new();
         let group_access = authorizer.authorize_group(&group.id);
         for id in self.partitions.clone() {
             match group_access.and_then(|()| find_partition(&authorizer, id)) {
                 Ok((_, log)) => {
                     let accepted = self.acknowledgements.get(&id);
-                    let accepted =
-                        accepted.map_or(0, |it| count_offsets(it, |it| it == Transition::Accept));
+                    let accepted = accepted.map_or(0, |transitions| {
+                        count_offsets(transitions, |transition| transition == Transition::Accept)
+                    });
                     candidates.push_back(Candidate { id, log: log.into(), accepted });
                 }
                 Err(ResponseError::GroupAuthorizationFailed) => self.partitions.clear(),
                 Err(error) => self.partition(id).fetch_error_code = error.code(),
             }
         }
-        let share_bytes = (call.scope.memory.fair_share_bytes() / 4).max(MIN_FETCH_BYTES);
+
+        let portion_bytes = (call.scope.memory.fair_share_bytes() / 4).max(MIN_FETCH_BYTES);
         let allowance = Allowance {
             records: limits.max_records,
-            bytes: limits.max_bytes.min(share_bytes as u64),
+            bytes: limits.max_bytes.min(portion_bytes as u64),
             is_exact: limits.is_exact,
             is_unused: true,
             delivery_limit: group.settings.delivery_limit,
         };
         let mut claims = self.claim_records(&authorizer, &group, candidates, allowance).await?;
         if !claims.is_empty() {
-            // That may have waited, and then read records that were produced after a revocation.
+            // Claiming may have waited, and then read records that were produced after a
+            // revocation.
             let image = call.fresh_image().await?;
             let authorizer = call.context.authorizer(&image);
             if authorizer.authorize_group(&group.id).is_err()
@@ -533,10 +576,11 @@ impl<'a> Exchange<'a> {
         if !claims.is_empty() {
             self.read_margin_bytes = self.read_margin_bytes.saturating_mul(READ_MARGIN_GROWTH);
         }
+
         let has_acquired = self.write(&image, &group, claims, acknowledging).await?;
         self.partitions =
             self.partitions.iter().copied().filter(|id| !self.has_failed(*id)).collect();
-        Ok((Arc::clone(&group.delayed), has_acquired))
+        Ok(Attempt { has_acquired, delayed: Arc::clone(&group.delayed) })
     }
 
     /// Charges the first claims to the quota before they are written, so that concurrent fetches
@@ -565,9 +609,9 @@ impl<'a> Exchange<'a> {
         while !candidates.is_empty() && !allowance.is_spent() && claims.len() < MAX_CLAIMS {
             let count = candidates.len().min(MAX_PARTITIONS_PER_JOB);
             let mut slice: Vec<_> = candidates.drain(..count).collect();
-            let shared = Arc::clone(group);
+            let job_group = Arc::clone(group);
             let examined = server.broker.read_local(move |broker| {
-                slice.retain(|candidate| shared.examine(broker, candidate));
+                slice.retain(|candidate| job_group.examine(broker, candidate));
                 slice
             });
             for candidate in examined.await? {
@@ -612,17 +656,20 @@ impl<'a> Exchange<'a> {
         let Some((topic, log)) = found else { return Ok(None) };
         turn.retain(|transitions| transitions.strong_count() > 0);
         let proposed: Vec<_> = turn.iter().filter_map(Weak::upgrade).collect();
-        let shared = Arc::clone(group);
+        let job_group = Arc::clone(group);
         let remaining = *allowance;
         let memory = &call.scope.memory;
         let held_bytes = call.scope.memory.bytes();
-        let plan = move |broker: &Broker| shared.plan(broker, &candidate, &proposed, remaining);
-        let planned =
-            call.plan_read(&call.scope, plan, |(_, read)| read.as_ref().map_or(0, read_bytes));
+        let plan = move |broker: &Broker| job_group.plan(broker, &candidate, &proposed, remaining);
+        let planned = call
+            .plan_read(&call.scope, plan, |planned| planned.read.as_ref().map_or(0, read_bytes));
+
         let selected = match planned.await? {
-            Some((selection, None)) => Ok(selection),
-            Some((selection, Some(read))) => {
-                self.should_retry = true; // Unless records are acquired, something was skipped or has changed.
+            Some(PlannedSelection { selection, read: None }) => Ok(selection),
+            Some(PlannedSelection { selection, read: Some(read) }) => {
+                // If the read leads to no acquisition, then records were skipped or the partition
+                // has changed, and another attempt may find records.
+                self.should_retry = true;
                 read_and_select(call, topic, log, selection, read, held_bytes).await?
             }
             // A pending poll must not bring back what an administrator has just deleted.
@@ -644,7 +691,8 @@ impl<'a> Exchange<'a> {
         if selection.transitions.is_empty() {
             return Ok(None);
         }
-        // Its command has the group id, and is kept, proposed and journaled.
+        // The claim's command repeats the group id, of which there are three copies: one is kept,
+        // one proposed and one journaled.
         memory.resize(memory.bytes() + 3 * group.id.len());
         Ok(Some(Claim { id, topic, log, selection, turn }))
     }
@@ -653,9 +701,9 @@ impl<'a> Exchange<'a> {
         self.response.partitions.get(&id).is_some_and(|partition| partition.fetch_error_code != 0)
     }
 
-    /// Creates the share-partitions that are missing. If that fails, so do only those partitions.
+    /// Creates the share-partitions that are missing. A failure affects only those partitions.
     async fn initialize(&mut self, authorizer: &Authorizer<'_>) -> Result<(), CloseConnection> {
-        let mut missing: BTreeMap<_, (&Topic, Vec<_>)> = BTreeMap::new();
+        let mut missing: BTreeMap<_, MissingPartitions<'_>> = BTreeMap::new();
         for slice in self.partitions.chunks(MAX_PARTITIONS_PER_JOB) {
             let group = self.request.group.clone();
             let mut ids = slice.to_vec();
@@ -668,12 +716,13 @@ impl<'a> Exchange<'a> {
             });
             for id in found.await?.into_iter().filter(|id| !self.has_failed(*id)) {
                 let Ok((topic, _)) = find_partition(authorizer, id) else { continue };
-                missing.entry(topic.id).or_insert((topic, Vec::new())).1.push(id);
+                let none = MissingPartitions { topic, ids: Vec::new() };
+                missing.entry(topic.id).or_insert(none).ids.push(id);
             }
         }
         let call = self.call;
         let group = &self.request.group.clone();
-        let started = missing.into_values().map(|(topic, ids)| {
+        let started = missing.into_values().map(|MissingPartitions { topic, ids }| {
             start_offsets::initialize(call, group, topic).map(|result| (ids, result))
         });
         let mut started =
@@ -732,6 +781,7 @@ impl<'a> Exchange<'a> {
             }
             return Ok(false);
         }
+
         let mut updates = WriteBatch::default();
         for claim in &claims {
             self.push_update(&mut updates, claim.log, rules, &claim.selection.transitions);
@@ -755,6 +805,7 @@ impl<'a> Exchange<'a> {
             self.partitions.clear();
         }
         self.should_retry = is_wanted && (self.should_retry || !acquisitions.is_empty());
+
         let mut outcomes = match result {
             Ok(outcomes) => outcomes.into_iter(),
             Err(error) => {
@@ -789,9 +840,11 @@ impl<'a> Exchange<'a> {
         claimed: impl Iterator<Item = PartitionId>,
     ) -> Result<(), CloseConnection> {
         let error = match error {
-            WriteError::Conflict => return Ok(()), // The configs have changed; the next attempt has them.
+            // The group's configs have changed, and the next attempt uses the new configs.
+            WriteError::Conflict => return Ok(()),
             WriteError::Unavailable | WriteError::ShuttingDown => {
-                return Err(CloseConnection(error.to_string())); // No error code means "unknown".
+                // Kafka has no error code for an unknown outcome.
+                return Err(CloseConnection(error.to_string()));
             }
             WriteError::Rejected(Rejection::TooLarge { .. }) => ResponseError::InvalidRequest,
             _ => ResponseError::KafkaStorageError,
@@ -823,7 +876,7 @@ impl<'a> Exchange<'a> {
                 ] {
                     metrics.record_share_event(
                         event,
-                        count_offsets(transitions, |it| it == transition),
+                        count_offsets(transitions, |other| other == transition),
                     );
                 }
                 self.partition(id);

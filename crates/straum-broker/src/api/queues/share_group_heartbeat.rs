@@ -12,6 +12,10 @@ use crate::api::errors::ApiError;
 use crate::api::wire::to_wire_message;
 use crate::broker::coordination::{CoordinatorContext, GroupContext};
 
+/// The member epochs with which a member joins and leaves.
+const JOIN_EPOCH: i32 = 0;
+const LEAVE_EPOCH: i32 = -1;
+
 /// The maximum length of a member id, in bytes: that of a UUID with hyphens.
 const MAX_MEMBER_ID_BYTES: usize = 36;
 
@@ -38,7 +42,7 @@ fn heartbeat(
     let mut names = request.subscribed_topic_names.iter().flatten().take(MAX_TOPIC_NAMES);
     names.try_for_each(|name| authorizer.authorize_topic(name))?;
     let id = &request.group_id;
-    let is_created = request.member_epoch == 0 && !group.exists(id);
+    let is_created = request.member_epoch == JOIN_EPOCH && !group.exists(id);
     if !is_created && !group.is_share_group(id) {
         return Err(not_a_share_group(group, id));
     }
@@ -55,16 +59,16 @@ pub(crate) fn not_a_share_group(group: &GroupContext<'_>, id: &GroupId) -> ApiEr
 
 /// Checks that the request's required fields are present and valid.
 fn validate_request(request: &ShareGroupHeartbeatRequest) -> Result<(), &'static str> {
-    let has_topics = request.subscribed_topic_names.as_ref().is_some_and(|it| !it.is_empty());
+    let has_topics = request.subscribed_topic_names.as_ref().is_some_and(|names| !names.is_empty());
     if request.member_id.trim().is_empty() || request.member_id.len() > MAX_MEMBER_ID_BYTES {
         Err("MemberId must have 1 to 36 characters.")
     } else if request.group_id.trim().is_empty() {
         Err("GroupId can't be empty.")
     } else if request.rack_id.as_ref().is_some_and(|rack| rack.trim().is_empty()) {
         Err("RackId can't be empty.")
-    } else if request.member_epoch < -1 {
+    } else if request.member_epoch < LEAVE_EPOCH {
         Err("MemberEpoch is invalid.")
-    } else if request.member_epoch == 0 && !has_topics {
+    } else if request.member_epoch == JOIN_EPOCH && !has_topics {
         Err("SubscribedTopicNames must be set in first request.")
     } else {
         Ok(())

@@ -23,11 +23,15 @@ const STEP_ITEMS: usize = 1_000;
 /// repeats.
 const GROUP_ID_BYTES_PER_ITEM: usize = 256;
 
-/// A log, and the change of a group's share-partition in it.
-pub(crate) type Change = (String, ShareAction<'static>);
+/// The change of a group's share-partition in one log.
+#[derive(Clone)]
+pub(crate) struct Change {
+    pub(crate) log: String,
+    pub(crate) action: ShareAction<'static>,
+}
 
-/// Authorizes a request, and checks that its group is an empty share group. If `may_create`, a group
-/// that does not exist is created, durably. Returns an image that is up to date.
+/// Authorizes a request, and checks that its group is an empty share group. If `may_create`, a
+/// group that does not exist is created, durably. Returns an image that is up to date.
 pub(crate) async fn prepare_group(
     call: &ApiCall,
     id: &GroupId,
@@ -69,7 +73,7 @@ pub(crate) async fn write_changes(
 ) -> Result<(), ApiError> {
     let weight = 1 + id.len() / GROUP_ID_BYTES_PER_ITEM;
     for step in changes.chunks(STEP_ITEMS.div_ceil(weight)) {
-        // The caller keeps its metadata meanwhile.
+        // The caller keeps a metadata image in memory while this step waits.
         let may_wait = call.server.limits.memory.check_may_wait();
         may_wait.map_err(|_| ApiError::from(ResponseError::CoordinatorNotAvailable))?;
         let id = id.clone();
@@ -81,12 +85,13 @@ pub(crate) async fn write_changes(
             // The request may have waited long since it was authorized.
             let authorizer = context.authorizer(group.image);
             authorizer.authorize_group(&id)?;
-            for (topic, _) in step.iter().filter_map(|(log, _)| group.image.partition_for_log(log))
-            {
+            let partitions =
+                step.iter().filter_map(|change| group.image.partition_for_log(&change.log));
+            for (topic, _) in partitions {
                 authorizer.authorize_topic(&topic.name)?;
             }
             require_empty_share_group(&group, &id)?;
-            let commands = step.iter().map(|(log, action)| {
+            let commands = step.iter().map(|Change { log, action }| {
                 Command::Share(ShareCommand { group: &id, log, action: *action })
             });
             let mut batch: WriteBatch = commands.collect();

@@ -19,14 +19,18 @@ use super::messages::PartitionId;
 /// The maximum number of ranges that one fetch changes in a partition.
 const MAX_RANGES: usize = 2_000;
 
+/// The minimum number of insertions between two sweeps of [`ProposedAcquisitions`].
+const MIN_SPARE_ENTRIES: usize = 64;
+
 /// Ascending ranges of offsets, each with what happens to it.
 pub(super) type Transitions = Vec<(Range<Offset>, Transition)>;
 
 /// The acquisitions that this broker has proposed for a share-partition, in journal order. Each is
 /// dropped with its request, whatever the outcome.
 ///
-/// A fetch holds the mutex from planning to proposing, and plans as if the earlier ones had
-/// succeeded, so concurrent fetches share a commit. That is only an optimization: a wrong plan fails.
+/// A fetch holds the mutex from planning to proposing, and plans as if the earlier acquisitions had
+/// succeeded, so concurrent fetches commit together. That is only an optimization: the engine
+/// rejects a wrong plan.
 pub(super) type Proposed = tokio::sync::Mutex<Vec<Weak<Transitions>>>;
 
 /// The [`Proposed`] acquisitions of the share-partitions that are being fetched.
@@ -43,7 +47,7 @@ impl ProposedAcquisitions {
         if entries.len() == entries.capacity() {
             entries.retain(|_, entry| entry.strong_count() > 0);
             let live = entries.len();
-            entries.reserve(live.max(64));
+            entries.reserve(live.max(MIN_SPARE_ENTRIES));
         }
         let entry = entries.entry(self.hasher.hash_one((group, partition))).or_default();
         entry.upgrade().unwrap_or_else(|| {
@@ -67,8 +71,8 @@ pub(super) struct Allowance {
 }
 
 impl Allowance {
-    /// Returns whether the attempt after this many deliveries is the last. It is made alone, so that
-    /// a poison record takes no others with it.
+    /// Returns whether the attempt after this many deliveries is the last. It is made alone, so
+    /// that a poison record takes no others with it.
     fn is_final(&self, deliveries: u16) -> bool {
         deliveries.saturating_add(1) >= self.delivery_limit
     }
@@ -78,7 +82,7 @@ impl Allowance {
     }
 }
 
-/// How many records a share-partition has the room for.
+/// How many records a share-partition can still have in flight.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Capacity {
     /// By the group's in-flight limit, which only first deliveries count toward.
@@ -101,11 +105,19 @@ impl Capacity {
     }
 }
 
+/// Consecutive offsets that can be acquired.
+#[derive(Clone, Debug)]
+struct AvailableRange {
+    offsets: Range<Offset>,
+    /// The number of times that each has been delivered so far.
+    deliveries: u16,
+}
+
 /// The choice of records in one partition, while it is being made.
 #[derive(Clone, Debug)]
 pub(super) struct Selection {
-    /// The offsets that are still available, ascending, with their delivery counts so far.
-    available: VecDeque<(Range<Offset>, u16)>,
+    /// The offsets that are still available, ascending.
+    available: VecDeque<AvailableRange>,
     capacity: Capacity,
     pub(super) allowance: Allowance,
     pub(super) transitions: Transitions,
@@ -137,6 +149,7 @@ impl Selection {
             }
             reserved.push(offsets);
         }
+
         reserved.sort_unstable_by_key(|offsets| offsets.start);
         let mut reserved = reserved.into_iter().peekable();
         let mut available = VecDeque::new();
@@ -145,23 +158,27 @@ impl Selection {
             while start < end && available.len() < MAX_RANGES {
                 while reserved.next_if(|taken| taken.end <= start).is_some() {}
                 let taken = reserved.peek().filter(|taken| taken.start < end);
-                let (free_end, resume) = taken.map_or((end, end), |taken| (taken.start, taken.end));
-                available
-                    .extend((start < free_end).then_some((start..free_end, run.delivery_count)));
-                start = resume;
+                let free_end = taken.map_or(end, |taken| taken.start);
+                if start < free_end {
+                    let deliveries = run.delivery_count;
+                    available.push_back(AvailableRange { offsets: start..free_end, deliveries });
+                }
+                start = taken.map_or(end, |taken| taken.end);
             }
         }
-        available.push_back((next_offset..Offset::MAX, 0));
+        available.push_back(AvailableRange { offsets: next_offset..Offset::MAX, deliveries: 0 });
+
         let batches = BytesMut::new();
         let mut selection =
             Self { available, capacity, allowance, transitions: Vec::new(), batches, deleted: 0 };
         selection.skip_before(readable.start);
-        selection.deleted = selection.transitions.iter().map(|(it, _)| it.end - it.start).sum();
+        selection.deleted =
+            selection.transitions.iter().map(|(offsets, _)| offsets.end - offsets.start).sum();
         if capacity.total <= 1 {
             // Beyond the budget, the engine rejects any record but the first.
             selection.available.truncate(1);
         }
-        selection.available.retain(|(offsets, deliveries)| {
+        selection.available.retain(|AvailableRange { offsets, deliveries }| {
             offsets.start < readable.end
                 && (allowance.is_unused || !allowance.is_final(*deliveries))
         });
@@ -170,8 +187,8 @@ impl Selection {
 
     /// Returns the offset to read from, or `None` if nothing more can be acquired.
     pub(super) fn next_offset(&self) -> Option<Offset> {
-        let (offsets, delivery_count) = self.available.front()?;
-        let is_allowed = self.capacity.after(*delivery_count) > 0;
+        let AvailableRange { offsets, deliveries } = self.available.front()?;
+        let is_allowed = self.capacity.after(*deliveries) > 0;
         (is_allowed && self.transitions.len() < MAX_RANGES).then_some(offsets.start)
     }
 
@@ -196,7 +213,8 @@ impl Selection {
                 continue;
             }
             if stored.bytes.len() as u64 > self.allowance.bytes && !self.allowance.is_unused {
-                self.allowance.bytes = 0; // Or each further partition would read a batch in vain.
+                // Spend the allowance. Otherwise each further partition would read a batch in vain.
+                self.allowance.bytes = 0;
                 break;
             }
             let mut has_acquired = false;
@@ -225,7 +243,9 @@ impl Selection {
 
     /// Skips the available offsets before `end`.
     fn skip_before(&mut self, end: Offset) {
-        while let Some((offsets, _)) = self.available.front().filter(|(it, _)| it.start < end) {
+        while let Some(AvailableRange { offsets, .. }) = self.available.front()
+            && offsets.start < end
+        {
             self.take(offsets.end.min(end) - offsets.start, Transition::Skip);
         }
     }
@@ -234,7 +254,7 @@ impl Selection {
     /// allow them all. Returns whether any was acquired.
     fn acquire_before(&mut self, end: Offset) -> bool {
         let mut has_acquired = false;
-        while let Some((offsets, deliveries)) = self.available.front().cloned()
+        while let Some(AvailableRange { offsets, deliveries }) = self.available.front().cloned()
             && offsets.start < end
         {
             let Allowance { records, is_exact, is_unused, .. } = self.allowance;
@@ -267,10 +287,11 @@ impl Selection {
 
     /// Applies a transition to the first `count` available offsets, which are consecutive.
     fn take(&mut self, count: u64, transition: Transition) {
-        let Some((offsets, _)) = self.available.front_mut() else { return };
+        let Some(AvailableRange { offsets, .. }) = self.available.front_mut() else { return };
         let taken = offsets.start..offsets.start + count;
+        debug_assert!(taken.end <= offsets.end);
         offsets.start = taken.end;
-        self.available.pop_front_if(|(offsets, _)| offsets.is_empty());
+        self.available.pop_front_if(|range| range.offsets.is_empty());
         push_transition(&mut self.transitions, taken, transition);
     }
 }
@@ -281,6 +302,7 @@ pub(super) fn push_transition(
     offsets: Range<Offset>,
     transition: Transition,
 ) {
+    debug_assert!(all.last().is_none_or(|(last, _)| last.end <= offsets.start), "ranges ascend");
     match all.last_mut() {
         Some((last, same)) if last.end == offsets.start && *same == transition => {
             last.end = offsets.end;
@@ -308,7 +330,8 @@ fn record_offsets(stored: &Payload<'_>, decompressor: &Decompressor) -> Vec<Rang
     let all = batch::base_offset(stored)..next_offset(stored);
     let body = is_sparse(stored).then(|| decompressor.decompress(&header, stored.bytes).ok());
     let Some(body) = body.flatten() else { return Vec::from([all]) };
-    let offsets = RecordIter::new(header, &body).map(|it| all.start + u64::from(it.offset_delta));
+    let offsets =
+        RecordIter::new(header, &body).map(|record| all.start + u64::from(record.offset_delta));
     offsets.map(|offset| offset..offset + 1).collect()
 }
 

@@ -35,17 +35,24 @@ pub(super) const FINAL_EPOCH: i32 = -1;
 const SESSION_BYTES: usize = 1_024;
 const PARTITION_BYTES: usize = 48;
 
-/// The size up to which a session may use the memory that larger ones must leave free, in bytes.
+/// All sessions together hold at most this fraction of the clients' allotment.
+const CAPACITY_DIVISOR: usize = 4;
+
+/// Large sessions leave this fraction of the clients' allotment to small sessions.
+const HEADROOM_DIVISOR: usize = 8;
+
+/// The size up to which a session may use that headroom, in bytes.
 const SMALL_SESSION_BYTES: usize = 8 * 1024;
 
-/// Clients open one session per connection. The limit keeps one from taking those of all others.
+/// Clients open one session per connection. The limit keeps one connection from taking all of
+/// the broker's sessions.
 const MAX_SESSIONS_PER_CONNECTION: usize = 8;
 
 /// The number of partitions whose locks one write releases.
 const MAX_RELEASES_PER_WRITE: usize = 100;
 
 /// The size of a user's releases in flight, and the cost of one without its group id, in bytes.
-/// Those of closed connections belong to no request, so the broker's thread runs them first.
+/// The releases of closed connections belong to no request, so the broker's thread runs them first.
 const MAX_RELEASING_BYTES: usize = 4 << 20;
 const RELEASE_BYTES: usize = 256;
 
@@ -53,8 +60,8 @@ const RELEASE_BYTES: usize = 256;
 /// carry. The client may never have got the records, and any other client can cause an eviction.
 const DELIVERY_LIMIT_AFTER_EVICTION: u16 = i16::MAX.unsigned_abs();
 
-/// Member ids are no secret, and a client must not choose what one with other permissions fetches.
-/// The key therefore includes all that ACLs are matched against.
+/// Member ids are no secret, and a client must not choose what a client with other permissions
+/// fetches. The key therefore includes all that ACLs are matched against.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct SessionKey {
     group: StrBytes,
@@ -67,12 +74,13 @@ struct SessionKey {
 #[derive(Debug)]
 pub(in crate::api) struct ShareSessions {
     sessions: Mutex<HashMap<SessionKey, Arc<ShareSession>>>,
-    /// The number of sessions so far. Each starts at the next partition, since it may fetch only once.
+    /// The number of sessions so far. Each starts at the next partition, since it may fetch only
+    /// once.
     opened_count: AtomicUsize,
     /// Has a receiver for each session, until it is closed and its release has been tried.
     unreleased: watch::Sender<()>,
-    /// A quarter of the clients' share, in bytes. A session's memory is never reclaimed, so without
-    /// this limit, idle connections could starve all requests.
+    /// The limit on the memory of all sessions, in bytes. A session's memory is never reclaimed, so
+    /// without this limit, idle connections could starve all requests.
     memory: Arc<Semaphore>,
     /// [`MAX_RELEASING_BYTES`] permits.
     releasing: PerUser<Semaphore>,
@@ -106,7 +114,16 @@ struct SessionState {
     is_closed: bool,
     /// Whether it is about to be closed because it cannot grow, which counts as an eviction.
     lacks_memory: bool,
-    memory: Option<(SessionMemory, OwnedSemaphorePermit)>,
+    memory: Option<HeldMemory>,
+}
+
+/// The memory of a session, which counts toward two limits.
+#[derive(Debug)]
+struct HeldMemory {
+    /// Counts toward the clients' allotment.
+    reservation: SessionMemory,
+    /// Counts toward the limit on all share sessions.
+    permit: OwnedSemaphorePermit,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -142,38 +159,46 @@ impl Drop for ShareConnection {
 
 impl ShareSessions {
     pub(in crate::api) fn new(broker: BrokerHandle, metrics: Metrics) -> Arc<Self> {
-        let (sessions, opened_count, unreleased) = Default::default();
-        let memory = Arc::new(Semaphore::new(broker.memory().clients_bytes / 4));
+        let memory = Arc::new(Semaphore::new(broker.memory().clients_bytes / CAPACITY_DIVISOR));
         let releasing = PerUser::new(|| Semaphore::new(MAX_RELEASING_BYTES));
-        Arc::new(Self { sessions, opened_count, unreleased, memory, releasing, broker, metrics })
+        Arc::new(Self {
+            sessions: Mutex::default(),
+            opened_count: AtomicUsize::new(0),
+            unreleased: watch::Sender::default(),
+            memory,
+            releasing,
+            broker,
+            metrics,
+        })
     }
 
     /// Makes a session's reservation cover `bytes`. Returns whether there is memory for that. If
     /// not, the session keeps what it has, because it stays in memory until its locks are released.
     fn reserve(&self, call: &ApiCall, state: &mut SessionState, bytes: usize) -> bool {
-        let held = state.memory.as_ref().map(|(memory, _)| memory);
+        let held = state.memory.as_ref().map(|held| &held.reservation);
         let growth_bytes = bytes.saturating_sub(held.map_or(0, SessionMemory::bytes));
         if growth_bytes == 0 {
             return true;
         }
-        let headroom_bytes = self.broker.memory().clients_bytes / 8;
+        let headroom_bytes = self.broker.memory().clients_bytes / HEADROOM_DIVISOR;
         if bytes > SMALL_SESSION_BYTES
             && growth_bytes + headroom_bytes > self.memory.available_permits()
         {
             return false;
         }
-        // Any connection may continue a session, but a reservation would keep a closed one charged.
+        // Any connection may continue a session, but the session stays with its first account. A
+        // reservation in another account would keep that connection charged after it has closed.
         let account = held.map_or(call.scope.memory.account(), SessionMemory::account);
         let Ok(permits) = u32::try_from(growth_bytes) else { return false };
         let permit = Arc::clone(&self.memory).try_acquire_many_owned(permits).ok();
         let Some((growth, permit)) = account.try_reserve_spare(growth_bytes).zip(permit) else {
             return false;
         };
-        if let Some((memory, held_permit)) = &mut state.memory {
-            memory.resize(bytes); // Takes the place of `growth`.
-            held_permit.merge(permit);
+        if let Some(held) = &mut state.memory {
+            held.reservation.resize(bytes); // Takes the place of `growth`.
+            held.permit.merge(permit);
         } else {
-            state.memory = Some((SessionMemory::new(growth), permit));
+            state.memory = Some(HeldMemory { reservation: SessionMemory::new(growth), permit });
         }
         true
     }
@@ -220,8 +245,8 @@ impl ShareSessions {
         Ok(session)
     }
 
-    /// Opens a session. If the member has one already, it keeps that and its locks on the same
-    /// connection. One of another connection is closed.
+    /// Opens a session. If the member already has a session on this connection, the member keeps
+    /// that session and its locks. A session on another connection is closed.
     fn open(
         self: &Arc<Self>,
         call: &ApiCall,
@@ -231,16 +256,21 @@ impl ShareSessions {
         let connection = &call.context.connection_state.share_sessions;
         connection.registry.get_or_init(|| Arc::clone(self));
         let mut opened = lock(&connection.opened);
-        opened.retain(|session| session.upgrade().is_some_and(|it| !lock(&it.state).is_closed));
-        if let Some(session) = opened.iter().filter_map(Weak::upgrade).find(|it| it.key == key) {
+        opened.retain(|session| {
+            session.upgrade().is_some_and(|session| !lock(&session.state).is_closed)
+        });
+        if let Some(session) = opened.iter().filter_map(Weak::upgrade).find(|open| open.key == key)
+        {
             return Ok(session);
         }
+
         let mut sessions = lock(&self.sessions);
         if opened.len() >= MAX_SESSIONS_PER_CONNECTION
             || sessions.len() >= max_sessions && !sessions.contains_key(&key)
         {
             return Err(ResponseError::ShareSessionLimitReached);
         }
+
         let rotation = self.opened_count.fetch_add(1, Ordering::Relaxed);
         let state = Mutex::new(SessionState { rotation, ..SessionState::default() });
         let (high, low) = Uuid::new_v4().as_u64_pair(); // Each half has a few fixed bits.
@@ -279,11 +309,13 @@ impl ShareSessions {
         }
         self.metrics.set_share_sessions(sessions.len());
         drop(sessions);
+
         let closed = SessionState { is_closed: true, ..SessionState::default() };
         let SessionState { partitions, memory, lacks_memory, .. } =
             mem::replace(&mut *lock(&session.state), closed);
         let is_evicted = lacks_memory
-            || memory.as_ref().is_some_and(|(memory, _)| memory.account().is_evicted());
+            || memory.as_ref().is_some_and(|held| held.reservation.account().is_evicted());
+
         let held = partitions.into_iter().filter(|(_, partition)| partition.may_hold_locks);
         let held: Vec<_> = held.map(|(id, _)| id).collect();
         let writes = held.chunks(MAX_RELEASES_PER_WRITE).map(|partitions| {
@@ -304,7 +336,8 @@ impl ShareSessions {
             }
         });
         let mut writes = Box::pin(maybe_done(join_all(writes)));
-        // Unless the user is at its limit, they are queued before the first fetch of a successor.
+        // Poll the writes once now. Unless the user is at its limit, that queues them before the
+        // first fetch of the member's next session.
         tokio::task::unconstrained(writes.as_mut()).now_or_never();
         let session = Arc::clone(session);
         async move {

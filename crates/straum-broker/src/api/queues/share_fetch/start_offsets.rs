@@ -32,6 +32,18 @@ const SEEK_BYTES: usize = 64;
 /// fitting `GROUP_ID_NOT_FOUND`.
 const UNKNOWN_GROUP: ResponseError = ResponseError::UnknownServerError;
 
+/// The maximum length of a group id in the log, in bytes.
+const MAX_LOGGED_GROUP_BYTES: usize = 200;
+
+/// What the broker's thread has found out about a group and a topic.
+struct StartPlan {
+    /// The bounds of the logs that have no share-partition, by partition index.
+    missing: Vec<(i32, Option<LogBounds>)>,
+    reset: OffsetReset,
+    now_ms: u64,
+    memory: Reservation,
+}
+
 /// Creates the missing share-partitions of a topic, where `share.auto.offset.reset` says. If the
 /// group already has some, the others were added later, and start at their first record.
 pub(in crate::api) async fn initialize(
@@ -39,16 +51,20 @@ pub(in crate::api) async fn initialize(
     group: &StrBytes,
     topic: &Topic,
 ) -> Result<Result<(), ResponseError>, CloseConnection> {
-    call.server.limits.memory.check_may_wait()?; // The caller keeps its metadata meanwhile.
-    // The request may have named only one of the partitions. The write is kept, proposed and journaled.
-    // Jobs return the reservation with their results, because they outlive a closed connection.
+    call.server.limits.memory.check_may_wait()?; // The caller keeps a metadata image meanwhile.
+
+    // Reserve memory for all partitions, although the request may have named only one. There are
+    // three copies of the write: one is kept, one proposed and one journaled. Jobs own the
+    // reservation and return it with their results, because they outlive a closed connection.
     let count = topic.logs.len();
     let memory = call.scope.memory.account().empty_reservation();
     let write_bytes = (count * (group.len() + SEEK_BYTES)).min(MAX_WRITE_BATCH_BYTES);
     memory.grow((count * PARTITION_BYTES + 3 * write_bytes).min(memory.max_growth_bytes())).await?;
+
     let id = group.clone();
     let logs = Arc::clone(&topic.logs);
-    // The write would change nothing, and a fetch would repeat it for each partition.
+    // For a deleted topic the write would change nothing, and a fetch would repeat that write for
+    // each partition.
     if call.read_barrier().await?.topic_by_id(topic.id).is_none() {
         return Ok(Err(ResponseError::UnknownTopicId));
     }
@@ -61,14 +77,18 @@ pub(in crate::api) async fn initialize(
         let is_new = missing.len() == logs.len();
         let reset = broker.image().group_settings(&id).share.offset_reset;
         let reset = if is_new { reset } else { OffsetReset::Earliest };
-        Some((missing, reset, broker.now().time_ms, memory))
+        Some(StartPlan { missing, reset, now_ms: broker.now().time_ms, memory })
     });
-    let Some((missing, reset, now_ms, memory)) = plan.await? else { return Ok(Err(UNKNOWN_GROUP)) };
+    let Some(StartPlan { missing, reset, now_ms, memory }) = plan.await? else {
+        return Ok(Err(UNKNOWN_GROUP));
+    };
+
     let lookups = stream::iter(missing).map(|(index, bounds)| async move {
         let found = find_start(call, topic, index, bounds, reset, now_ms).await?;
         Ok::<_, CloseConnection>((index, found))
     });
     let found: Vec<_> = lookups.buffered(CONCURRENCY).try_collect().await?;
+
     let mut seeks = size_limited_write_batch();
     for (index, offset) in found {
         let action = match offset {
@@ -103,8 +123,9 @@ async fn find_start(
     })
 }
 
-/// Writes the seeks, provided that the group still exists. Its register also changes with its
-/// members. The offsets are kept then: `latest` would otherwise skip what has been produced since.
+/// Writes the seeks, provided that the group still exists. The group's register also changes when
+/// members join or leave. The write is then retried with the same offsets, because looking up
+/// `latest` again would skip the records that have been produced since.
 async fn write(
     call: &ApiCall,
     group: &StrBytes,
@@ -133,7 +154,7 @@ async fn write(
             }
         }
     }
-    let group = &group[..group.floor_char_boundary(200)];
+    let group = &group[..group.floor_char_boundary(MAX_LOGGED_GROUP_BYTES)];
     let topic = &*topic.name;
     tracing::warn!(group, topic, %error, "cannot store the start offsets of a share group");
     Ok(Err(ResponseError::KafkaStorageError))
