@@ -38,7 +38,7 @@ use memory::{Allowance, Growth};
 use partitions::PartitionId;
 use share::ShareGroup;
 pub use share::share_group_register;
-use stored::{GroupType, StoredGroup, StoredMember};
+use stored::{GroupType, RegisterChange, StoredGroup, StoredMember};
 use straum_engine::Now;
 use straum_protocol::acl::ClientIdentity;
 use straum_protocol::batch::StaticApiError;
@@ -58,6 +58,22 @@ const MAX_ID_PREFIX_BYTES: usize = 100;
 
 /// The maximum length of a client-generated member id, in bytes.
 const MAX_MEMBER_ID_BYTES: usize = 32_000;
+
+/// The error for a heartbeat whose member id the group does not know.
+const UNKNOWN_MEMBER: StaticApiError =
+    (ResponseError::UnknownMemberId, "the member is not in the group");
+
+/// The error for a heartbeat with an outdated member epoch.
+const FENCED_MEMBER_EPOCH: StaticApiError = (
+    ResponseError::FencedMemberEpoch,
+    "the member epoch is fenced; the member must abandon all its partitions and rejoin",
+);
+
+/// The error for a heartbeat that would take its group beyond a limit.
+const GROUP_TOO_LARGE: StaticApiError = (
+    ResponseError::GroupMaxSizeReached,
+    "the group has too many members, or its metadata exceeds the memory limit",
+);
 
 /// A response that may be delayed.
 pub type DelayedResponse<T> = oneshot::Receiver<T>;
@@ -133,8 +149,8 @@ pub trait Group {
     fn register_bytes(&self) -> usize;
     /// Returns the group in its stored form.
     fn to_stored(&self) -> StoredGroup;
-    /// Takes the changes of the members' registers. Names are relative to the group's register.
-    fn take_unsaved(&mut self) -> Vec<(String, Option<Vec<u8>>)>;
+    /// Takes the changes of the members' registers.
+    fn take_unsaved(&mut self) -> Vec<RegisterChange>;
 }
 
 /// A group of any type. Group ids are one namespace.
@@ -191,8 +207,8 @@ impl AnyGroup {
 
     /// Returns whether the group has members that are not consumers, such as Connect workers.
     pub fn has_non_consumers(&self) -> bool {
-        self.has_members()
-            && matches!(self, Self::Classic(group) if **group.protocol_type() != *CONSUMER_PROTOCOL_TYPE)
+        let Self::Classic(group) = self else { return false };
+        self.has_members() && **group.protocol_type() != *CONSUMER_PROTOCOL_TYPE
     }
 
     /// Returns whether the group is empty or stable, that is, not rebalancing.
@@ -200,8 +216,8 @@ impl AnyGroup {
         ["Empty", "Stable"].contains(&self.state())
     }
 
-    /// Turns a consumer group into a classic one if all its members are classic, and if that fits.
-    /// Otherwise the broker continues to assign their partitions.
+    /// Turns a consumer group into a classic group if all its members are classic, and if the
+    /// classic group fits in `allowance`. Otherwise the broker continues to assign the partitions.
     fn downgrade_if_all_classic(
         &mut self,
         image: &MetadataImage,
@@ -254,25 +270,27 @@ impl Groups {
         let tenant = client.tenant();
         let info = MemberInfo::from_join(request, id, client)?;
         let settings = image.group_settings(&request.group_id);
+        let now_ms = now.elapsed_ms;
+
         self.update_or_create(&request.group_id, tenant, now, |group, allowance| match group {
             AnyGroup::Classic(group) => {
-                group.join(request, version, info, (&settings, allowance), now.elapsed_ms)
+                group.join(request, version, info, &settings, allowance, now_ms)
             }
             AnyGroup::Consumer(empty) if empty.member_count() == 0 => {
                 let mut classic = ClassicGroup::empty(empty.generation());
                 let response =
-                    classic.join(request, version, info, (&settings, allowance), now.elapsed_ms)?;
+                    classic.join(request, version, info, &settings, allowance, now_ms)?;
                 *group = AnyGroup::Classic(classic);
                 Ok(response)
             }
             AnyGroup::Consumer(mixed) => {
-                let context = (image, allowance.with_max_members(settings.max_consumer_members));
+                let limited = allowance.with_max_members(settings.max_consumer_members);
                 let is_new_static = request.member_id.is_empty() && info.instance_id.is_some();
                 let mut response =
-                    mixed.join_classic(request, version, info, context, now.elapsed_ms)?;
-                // It may have replaced the last member that used the consumer protocol.
+                    mixed.join_classic(request, version, info, image, limited, now_ms)?;
+                // A static member may have replaced the last member of the consumer protocol.
                 if is_new_static && response.error_code == 0 && mixed.state() == "Stable" {
-                    group.downgrade_if_all_classic(image, allowance, now.elapsed_ms);
+                    group.downgrade_if_all_classic(image, allowance, now_ms);
                     if let AnyGroup::Classic(classic) = group {
                         response = classic
                             .skip_rebalance(&response.member_id, version)
@@ -317,7 +335,7 @@ impl Groups {
         self.update_existing(&request.group_id, now, |group, allowance| match group {
             AnyGroup::Classic(group) => group.heartbeat(request, now.elapsed_ms),
             AnyGroup::Consumer(group) => {
-                group.heartbeat_classic(request, (image, allowance), now.elapsed_ms)
+                group.heartbeat_classic(request, image, allowance, now.elapsed_ms)
             }
             AnyGroup::Share(_) => Err(ResponseError::UnknownMemberId),
         })
@@ -356,33 +374,38 @@ impl Groups {
         if request.member_id.len() > MAX_MEMBER_ID_BYTES {
             return Err((ResponseError::InvalidRequest, "the member id is too long"));
         }
-        let unknown_member = (ResponseError::UnknownMemberId, "the member is not in the group");
-        if request.member_epoch != 0 && self.get(&request.group_id).is_none() {
-            return Err(unknown_member);
+        let is_joining = request.member_epoch == consumer::JOIN_EPOCH;
+        if !is_joining && self.get(&request.group_id).is_none() {
+            return Err(UNKNOWN_MEMBER);
         }
-        if request.member_epoch < 0 {
+        let is_leaving = request.member_epoch < consumer::JOIN_EPOCH;
+        if is_leaving {
             self.prepare_departures(&request.group_id);
         }
+
         let needs_id = request.member_id.is_empty();
         let id = if needs_id { self.new_member_id(&client.id) } else { request.member_id.clone() };
         self.update_or_create(&request.group_id, client.tenant(), now, |group, allowance| {
-            let context = (image, allowance);
             let now_ms = now.elapsed_ms;
             let response = match group {
-                AnyGroup::Consumer(group) => group.heartbeat(request, &id, client, context, now_ms),
+                AnyGroup::Consumer(group) => {
+                    group.heartbeat(request, &id, client, image, allowance, now_ms)
+                }
                 AnyGroup::Share(_) => Err((ResponseError::GroupIdNotFound, "")),
-                AnyGroup::Classic(_) if request.member_epoch != 0 => Err(unknown_member),
+                AnyGroup::Classic(_) if !is_joining => Err(UNKNOWN_MEMBER),
                 // The group stays classic if the member is rejected.
                 AnyGroup::Classic(classic) => {
                     let mut upgraded = ConsumerGroup::from_classic_group(classic, image, now_ms)?;
                     let added = upgraded.memory_bytes().saturating_sub(classic.memory_bytes());
-                    // It always needs room, since it resets the cap on rebalances without room.
+                    // An upgrade needs free memory even if it adds no bytes, because it resets
+                    // `admitted_bytes`, which caps the growth of a group that has no free memory.
                     if !allowance.admits(0, added.max(1), Growth::ExistingMember) {
                         let reason = "the upgraded group would exceed the memory limit";
                         return Err((ResponseError::GroupMaxSizeReached, reason));
                     }
-                    let context = (image, allowance.after_adding(added));
-                    let response = upgraded.heartbeat(request, &id, client, context, now_ms)?;
+                    let remaining = allowance.after_adding(added);
+                    let response =
+                        upgraded.heartbeat(request, &id, client, image, remaining, now_ms)?;
                     classic.fail_pending_requests();
                     *group = AnyGroup::Consumer(upgraded);
                     Ok(response)
@@ -393,8 +416,8 @@ impl Groups {
         })
     }
 
-    /// Handles `ShareGroupHeartbeat`, with which a member joins, receives its assignment and leaves.
-    /// A joining member creates the group if necessary.
+    /// Handles `ShareGroupHeartbeat`, with which a member joins, receives its assignment and
+    /// leaves. A joining member creates the group if necessary.
     ///
     /// # Errors
     /// Returns the error code and message for the client.
@@ -408,13 +431,14 @@ impl Groups {
         let may_create =
             request.member_epoch == share::JOIN_EPOCH && self.get(&request.group_id).is_none();
         self.update_or_create(&request.group_id, client.tenant(), now, |group, allowance| {
-            let context = (image, allowance);
             let now_ms = now.elapsed_ms;
             match group {
-                AnyGroup::Share(group) => group.heartbeat(request, client, context, now_ms),
+                AnyGroup::Share(group) => {
+                    group.heartbeat(request, client, image, allowance, now_ms)
+                }
                 _ if may_create => {
                     let mut created = ShareGroup::default();
-                    let response = created.heartbeat(request, client, context, now_ms)?;
+                    let response = created.heartbeat(request, client, image, allowance, now_ms)?;
                     *group = AnyGroup::Share(created);
                     Ok(response)
                 }
@@ -450,18 +474,23 @@ impl Groups {
         committer: &OffsetCommitter<'_>,
         now: Now,
     ) -> impl Fn(PartitionId) -> Result<(), ResponseError> + use<'_> {
-        let (result, by_partition) = match self.get_untracked(group) {
-            None if committer.generation < 0 => (Ok(()), None),
-            None => (Err(ResponseError::IllegalGeneration), None),
+        // Only a consumer group decides for each partition separately.
+        let mut by_partition = None;
+        let for_all_partitions = match self.get_untracked(group) {
+            None if committer.generation < 0 => Ok(()),
+            None => Err(ResponseError::IllegalGeneration),
             Some(AnyGroup::Classic(group)) => {
-                (group.validate_offset_commit(committer, now.elapsed_ms), None)
+                group.validate_offset_commit(committer, now.elapsed_ms)
             }
             Some(AnyGroup::Consumer(group)) => {
-                (Ok(()), Some(group.offset_commit_validator(committer)))
+                by_partition = Some(group.offset_commit_validator(committer));
+                Ok(())
             }
-            Some(AnyGroup::Share(_)) => (Err(ResponseError::GroupIdNotFound), None),
+            Some(AnyGroup::Share(_)) => Err(ResponseError::GroupIdNotFound),
         };
-        move |partition| by_partition.as_ref().map_or(result, |validate| validate(partition))
+        move |partition| {
+            by_partition.as_ref().map_or(for_all_partitions, |validate| validate(partition))
+        }
     }
 
     /// Returns the sorted ids of the topics that a group subscribes to, or `None` if they are not

@@ -17,6 +17,24 @@ const UNASSIGNED: u16 = u16::MAX;
 /// The work to change a member's load.
 const MOVE_WORK: usize = 15;
 
+/// The work to set up a topic, without its partitions. Each partition adds one unit.
+const TOPIC_WORK: usize = 30;
+
+/// The work to add a range of partitions to a member's new assignment.
+const NEW_RANGE_WORK: usize = 5;
+
+/// The work to look up a range of a member's previous assignment, without its partitions.
+const PREVIOUS_RANGE_WORK: usize = 3;
+
+/// The work to list and sort one subscriber of a topic.
+const SUBSCRIBER_WORK: usize = 2;
+
+/// The number of partitions whose owners one unit of work checks.
+const PARTITIONS_PER_WORK: usize = 8;
+
+/// The number of classes whose least loaded members one unit of work compares.
+const CLASSES_PER_WORK: usize = 4;
+
 /// A partition assignment strategy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Assignor {
@@ -47,7 +65,7 @@ impl Assignor {
 #[derive(Debug, Default)]
 pub(super) struct Subscriptions {
     pub(super) topics: Vec<SubscribedTopic>,
-    /// The indexes of each class's members. Each member is in exactly one.
+    /// The indexes of each class's members. Each member is in exactly one class.
     pub(super) classes: Vec<Vec<usize>>,
 }
 
@@ -56,11 +74,11 @@ pub(super) struct Subscriptions {
 pub(super) struct SubscribedTopic {
     pub(super) id: Uuid,
     pub(super) partitions: u16,
-    /// The indexes of the classes that subscribe to it, sorted.
+    /// The indexes of the classes that subscribe to the topic, sorted.
     pub(super) classes: Vec<u16>,
 }
 
-/// Returns each member's partitions, given its `previous` ones. If the budget runs out during
+/// Returns each member's partitions, given its `previous` partitions. If the budget runs out during
 /// balancing, the assignment is complete but uneven.
 pub(super) fn assign(
     assignor: Assignor,
@@ -69,18 +87,26 @@ pub(super) fn assign(
     budget: &mut WorkBudget,
 ) -> Result<Vec<PartitionSet>, PlanError> {
     let topics = &subscriptions.topics;
-    budget.spend(topics.iter().map(|topic| 30 + usize::from(topic.partitions)).sum())?;
+    debug_assert!(
+        topics.iter().all(|topic| !topic.classes.is_empty() && topic.classes.is_sorted())
+    );
+    debug_assert_eq!(subscriptions.classes.iter().map(Vec::len).sum::<usize>(), previous.len());
+
+    budget.spend(topics.iter().map(|topic| TOPIC_WORK + usize::from(topic.partitions)).sum())?;
     let owners = match assignor {
         Assignor::Uniform => assign_uniform(subscriptions, previous, budget)?,
         Assignor::Range => assign_range(subscriptions, budget)?,
     };
+
     let mut ranges = vec![Vec::new(); previous.len()];
     for (topic, owners) in topics.iter().zip(owners) {
         let mut start = 0;
-        for same in owners.chunk_by(u16::eq) {
-            budget.spend(5).ok();
-            let end = start + lossless_cast::<_, u16>(same.len());
-            ranges[usize::from(same[0])].push(PartitionRange {
+        for same_owner in owners.chunk_by(u16::eq) {
+            budget.spend(NEW_RANGE_WORK).ok();
+            let owner = same_owner[0];
+            debug_assert_ne!(owner, UNASSIGNED);
+            let end = start + lossless_cast::<_, u16>(same_owner.len());
+            ranges[usize::from(owner)].push(PartitionRange {
                 topic: topic.id,
                 start,
                 end,
@@ -99,23 +125,25 @@ fn assign_range(
     Subscriptions { topics, classes }: &Subscriptions,
     budget: &mut WorkBudget,
 ) -> Result<Owners, PlanError> {
-    let mut alike = HashMap::<&[u16], Vec<usize>>::default();
+    // Topics with the same subscribers need only one list of those members.
+    let mut topics_by_classes = HashMap::<&[u16], Vec<usize>>::default();
     for (index, topic) in topics.iter().enumerate() {
-        alike.entry(&topic.classes).or_default().push(index);
+        topics_by_classes.entry(&topic.classes).or_default().push(index);
     }
+
     let mut owners = vec![Vec::new(); topics.len()];
-    for (subscribed, indexes) in alike {
+    for (subscribed, indexes) in topics_by_classes {
         let members = subscribed.iter().flat_map(|class| &classes[usize::from(*class)]);
         let mut members: Vec<u16> = members.map(|member| lossless_cast(*member)).collect();
-        budget.spend(2 * members.len())?;
+        budget.spend(SUBSCRIBER_WORK * members.len())?;
         members.sort_unstable();
         for index in indexes {
             // As in Kafka, the first subscribers get one more partition each.
             let count = usize::from(topics[index].partitions);
-            let share = |rank| count / members.len() + usize::from(rank < count % members.len());
+            let portion = |rank| count / members.len() + usize::from(rank < count % members.len());
             let ranks = members.iter().take(count).enumerate();
             owners[index] =
-                ranks.flat_map(|(rank, member)| repeat_n(*member, share(rank))).collect();
+                ranks.flat_map(|(rank, member)| repeat_n(*member, portion(rank))).collect();
         }
     }
     Ok(owners)
@@ -126,30 +154,49 @@ fn assign_uniform(
     previous: &[&PartitionSet],
     budget: &mut WorkBudget,
 ) -> Result<Owners, PlanError> {
-    let (mut loads, kept) = keep_valid_assignments(subscriptions, previous, budget)?;
+    let KeptAssignment { owners: kept, mut loads } =
+        keep_valid_assignments(subscriptions, previous, budget)?;
     let mut owners = kept.clone();
     let topics = &subscriptions.topics;
     for (topic, owners) in topics.iter().zip(&mut owners) {
         for owner in owners.iter_mut().filter(|owner| **owner == UNASSIGNED) {
-            (_, *owner) = loads.least_loaded(topic, budget)?;
+            *owner = loads.least_loaded(topic, budget)?.member;
             loads.adjust(*owner, 1);
         }
     }
-    // Members above the average give first, so that few partitions move.
+
+    // Members above the average give up partitions first, so that few partitions move. Errors are
+    // ignored, because every partition has an owner by now.
     let total = loads.counts.iter().sum::<usize>();
     let members = previous.len().max(1);
-    let mut balance = |floor| balance(topics, &mut owners, &mut loads, floor, budget);
+    let mut balance = |keep_count| balance(topics, &mut owners, &mut loads, keep_count, budget);
     balance(total.div_ceil(members)).and_then(|_| balance(total / members)).ok();
     while balance(0) == Ok(true) {}
-    // Partitions that have moved are interchangeable. Sorting their owners keeps ranges whole.
-    for (owners, kept) in owners.iter_mut().zip(kept).filter(|(owners, kept)| *owners != kept) {
-        let moved = owners.iter_mut().zip(kept).filter(|(owner, kept)| **owner != *kept);
-        let moved: Vec<_> = moved.map(|(owner, _)| owner).collect();
-        let mut sorted: Vec<_> = moved.iter().map(|owner| **owner).collect();
-        sorted.sort_unstable();
-        moved.into_iter().zip(sorted).for_each(|(owner, member)| *owner = member);
+
+    for (owners, kept) in owners.iter_mut().zip(kept) {
+        if *owners != kept {
+            sort_new_owners(owners, &kept);
+        }
     }
     Ok(owners)
+}
+
+/// Sorts the owners of the partitions of a topic that have moved. These partitions are
+/// interchangeable, and sorting gives each new owner a few long ranges instead of many short ones.
+fn sort_new_owners(owners: &mut [u16], kept: &[u16]) {
+    let moved = owners.iter_mut().zip(kept).filter(|(owner, kept)| **owner != **kept);
+    let moved: Vec<_> = moved.map(|(owner, _)| owner).collect();
+    let mut sorted: Vec<_> = moved.iter().map(|owner| **owner).collect();
+    sorted.sort_unstable();
+    for (owner, member) in moved.into_iter().zip(sorted) {
+        *owner = member;
+    }
+}
+
+/// The part of the previous assignment that is still valid.
+struct KeptAssignment {
+    owners: Owners,
+    loads: MemberLoads,
 }
 
 /// Returns the previous owners of the partitions, if they still subscribe to their topics.
@@ -157,7 +204,7 @@ fn keep_valid_assignments(
     Subscriptions { topics, classes }: &Subscriptions,
     previous: &[&PartitionSet],
     budget: &mut WorkBudget,
-) -> Result<(MemberLoads, Owners), PlanError> {
+) -> Result<KeptAssignment, PlanError> {
     let indexes: HashMap<_, _> = topics.iter().map(|topic| topic.id).zip(0_usize..).collect();
     let mut owners: Owners =
         topics.iter().map(|topic| vec![UNASSIGNED; topic.partitions.into()]).collect();
@@ -168,7 +215,8 @@ fn keep_valid_assignments(
         for member in members.iter().copied() {
             class_of[member] = class;
             for range in previous[member].ranges() {
-                budget.spend(3 + usize::from(range.end - range.start) / 8)?;
+                budget
+                    .spend(PREVIOUS_RANGE_WORK + range.partition_count() / PARTITIONS_PER_WORK)?;
                 let Some(index) = indexes.get(&range.topic).copied() else { continue };
                 if topics[index].classes.binary_search(&class).is_err() {
                     continue;
@@ -181,58 +229,68 @@ fn keep_valid_assignments(
                 }
             }
         }
-        let load = |member: &usize| (counts[*member], lossless_cast(*member));
+        let load = |member: &usize| Load { count: counts[*member], member: lossless_cast(*member) };
         order.push(members.iter().map(load).collect::<BTreeSet<_>>());
     }
     let least = order.iter().filter_map(|members| members.first().copied()).collect();
-    Ok((MemberLoads { counts, class_of, order, least }, owners))
+    Ok(KeptAssignment { owners, loads: MemberLoads { counts, class_of, order, least } })
 }
 
-/// Moves partitions from owners that have more than `floor` to subscribers that have at least two
-/// fewer. Returns whether any partition moved.
+/// Moves partitions from owners that have more than `keep_count` to subscribers that have at least
+/// two fewer than the owner. Returns whether any partition moved.
 fn balance(
     topics: &[SubscribedTopic],
     owners: &mut Owners,
     loads: &mut MemberLoads,
-    floor: usize,
+    keep_count: usize,
     budget: &mut WorkBudget,
 ) -> Result<bool, PlanError> {
     let mut has_moved = false;
     for (topic, owners) in topics.iter().zip(owners) {
-        budget.spend(owners.len() / 8)?;
-        let (mut least_count, mut least_loaded) = loads.least_loaded(topic, budget)?;
+        budget.spend(owners.len() / PARTITIONS_PER_WORK)?;
+        let mut least = loads.least_loaded(topic, budget)?;
         // As in Kafka, a member keeps its first partitions.
         for owner in owners.iter_mut().rev() {
-            if loads.counts[usize::from(*owner)] > floor.max(least_count + 1) {
+            if loads.counts[usize::from(*owner)] > keep_count.max(least.count + 1) {
                 loads.adjust(*owner, -1);
-                loads.adjust(least_loaded, 1);
-                *owner = least_loaded;
+                loads.adjust(least.member, 1);
+                *owner = least.member;
                 has_moved = true;
-                (least_count, least_loaded) = loads.least_loaded(topic, budget)?;
+                least = loads.least_loaded(topic, budget)?;
             }
         }
     }
     Ok(has_moved)
 }
 
+/// A member's number of partitions. Loads sort by that number, and then by member.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Load {
+    count: usize,
+    /// The member's index.
+    member: u16,
+}
+
 /// The number of partitions that each member has.
 struct MemberLoads {
+    /// The number of partitions, by member index.
     counts: Vec<usize>,
+    /// The class, by member index.
     class_of: Vec<u16>,
-    /// For each class, pairs of a partition count and a member index, lowest count first.
-    order: Vec<BTreeSet<(usize, u16)>>,
-    /// The first pair of each class.
-    least: Vec<(usize, u16)>,
+    /// The loads of each class's members, lowest first.
+    order: Vec<BTreeSet<Load>>,
+    /// The lowest load of each class.
+    least: Vec<Load>,
 }
 
 impl MemberLoads {
-    /// Returns the lowest partition count among a topic's subscribers, and a member that has it.
+    /// Returns the lowest load among a topic's subscribers.
     fn least_loaded(
         &self,
         topic: &SubscribedTopic,
         budget: &mut WorkBudget,
-    ) -> Result<(usize, u16), PlanError> {
-        budget.spend(MOVE_WORK + topic.classes.len() / 4)?;
+    ) -> Result<Load, PlanError> {
+        budget.spend(MOVE_WORK + topic.classes.len() / CLASSES_PER_WORK)?;
         let least = topic.classes.iter().map(|class| self.least[usize::from(*class)]).min();
         Ok(least.unwrap_or_else(|| unreachable!("every topic has a subscriber")))
     }
@@ -241,9 +299,10 @@ impl MemberLoads {
         let class = usize::from(self.class_of[usize::from(member)]);
         let count = &mut self.counts[usize::from(member)];
         let order = &mut self.order[class];
-        order.remove(&(*count, member));
+        let was_present = order.remove(&Load { count: *count, member });
+        debug_assert!(was_present, "`order` mirrors `counts`");
         *count = count.saturating_add_signed(delta);
-        order.insert((*count, member));
+        order.insert(Load { count: *count, member });
         self.least[class] = order.first().copied().unwrap_or_default();
     }
 }
@@ -251,6 +310,7 @@ impl MemberLoads {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use straum_test_scale::scaled;
 
     use super::*;
     use crate::groups::work::BACKGROUND_WORK;
@@ -265,13 +325,16 @@ mod tests {
     ) -> (Vec<PartitionSet>, usize) {
         let mut members = 0..;
         let topics = counts.iter().enumerate().map(|(topic, partitions)| {
-            let subscribed = (0..).zip(classes).filter(|(_, class)| class.0.contains(&topic));
+            let subscribed = (0..).zip(classes).filter(|(_, (topics, _))| topics.contains(&topic));
             let classes = subscribed.map(|(class, _)| class).collect();
             SubscribedTopic { id: Uuid::from_u128(topic as u128), partitions: *partitions, classes }
         });
         let subscriptions = Subscriptions {
             topics: topics.filter(|topic| !topic.classes.is_empty()).collect(),
-            classes: classes.iter().map(|class| members.by_ref().take(class.1).collect()).collect(),
+            classes: classes
+                .iter()
+                .map(|(_, size)| members.by_ref().take(*size).collect())
+                .collect(),
         };
         let none = PartitionSet::default();
         let previous: Vec<_> =
@@ -309,7 +372,7 @@ mod tests {
             assert!(before.iter().all(|member| member.ranges().len() == 1));
             let after = assign(members + 1, &before);
             assert!(after.iter().all(|new| load(new).abs_diff(load(&after[members])) <= 1));
-            assert!(after.iter().zip(&before).all(|(new, old)| new.split(old).1.is_empty()));
+            assert!(after.iter().zip(&before).all(|(new, old)| new.split(old).outside.is_empty()));
             assert_eq!(after[0].ranges()[0].start, before[0].ranges()[0].start);
         }
     }
@@ -329,6 +392,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(scaled(256)))]
+
         #[test]
         fn assignment_is_complete_exclusive_and_balanced(
             counts in prop::collection::vec(1_u16..12, 1..5),
@@ -349,9 +414,10 @@ mod tests {
                     let Some(min_load) = loads.min() else { continue };
                     for number in 0..*count {
                         let partition = (Uuid::from_u128(topic as u128), number.into());
-                        let owner = subscribers.clone().find(|(_, member)| member.contains(partition));
+                        let mut assignments = subscribers.clone().map(|(_, member)| *member);
+                        let owner = assignments.find(|member| member.contains(partition));
                         prop_assert!(owner.is_some());
-                        prop_assert!(is_range || load(owner.unwrap().1) <= min_load + 1);
+                        prop_assert!(is_range || load(owner.unwrap()) <= min_load + 1);
                         expected += 1;
                     }
                 }

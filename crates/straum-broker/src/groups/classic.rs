@@ -20,14 +20,14 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use member::{ClassicMember, ClassicState, assignment_memory_bytes};
-use straum_protocol::consumer_protocol::{MAX_TOPIC_NAMES, read_subscription};
+use straum_protocol::consumer_protocol::{MAX_TOPIC_NAMES, TopicNames, read_subscription};
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
 use super::lag::Assignments;
-use super::member::{MemberInfo, Members};
+use super::member::{MemberInfo, Members, Upserted};
 use super::memory::{Allowance, Growth};
-use super::stored::{StoredGroup, StoredMember};
+use super::stored::{RegisterChange, StoredGroup, StoredMember};
 use super::{
     DelayedResponse, Group, MAX_MEMBERS, OffsetCommitter, copy_str, most_frequent, ready_response,
 };
@@ -38,8 +38,19 @@ use crate::metadata::image::MetadataImage;
 /// step. Kafka allows about 1 MB.
 const MAX_ASSIGNMENTS_BYTES: usize = 4 * 1024 * 1024;
 
-/// The memory of an unused member id, in bytes, if it is the only one in its map.
+/// The maximum number of assignments in a `SyncGroup` request. It exceeds the number of members,
+/// because members may have left since the leader got their list.
+const MAX_ASSIGNMENTS: usize = 2 * MAX_MEMBERS;
+
+/// The memory of an unused member id, in bytes, in the worst case: alone in a node of its map.
 const PENDING_MEMBER_BYTES: usize = 700;
+
+/// The maximum lifetime of an unused member id, in milliseconds. Clients rejoin with the id
+/// immediately.
+const MAX_PENDING_MEMBER_MS: u64 = 60_000;
+
+/// The size of what precedes the topic names in a subscription: its version and their count.
+const SUBSCRIPTION_HEADER_BYTES: usize = size_of::<i16>() + size_of::<i32>();
 
 /// The minimum time that members have to join, in milliseconds.
 const MIN_JOIN_TIMEOUT_MS: u64 = 200;
@@ -70,10 +81,6 @@ pub struct ClassicGroup {
     /// Member ids that were issued but not used yet, with their expiration times.
     pending_member_ids: BTreeMap<StrBytes, u64>,
 }
-
-/// The maximum lifetime of an unused member id, in milliseconds. Clients rejoin with it
-/// immediately.
-const MAX_PENDING_MEMBER_MS: u64 = 60_000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum ClassicGroupState {
@@ -122,14 +129,15 @@ impl ClassicGroup {
         }
     }
 
-    /// Handles `JoinGroup`: adds a member to the next generation, or returns the current one if
-    /// nothing has changed. If the request has no member id, `info` has a new one.
+    /// Handles `JoinGroup`: adds a member to the next generation, or returns the current generation
+    /// if nothing has changed. If the request has no member id, `info` has a newly generated id.
     pub(super) fn join(
         &mut self,
         request: &JoinGroupRequest,
         version: i16,
         info: MemberInfo,
-        (settings, allowance): (&GroupSettings, Allowance),
+        settings: &GroupSettings,
+        allowance: Allowance,
         now_ms: u64,
     ) -> Result<DelayedResponse<JoinGroupResponse>, ResponseError> {
         let id = info.id.clone();
@@ -144,23 +152,17 @@ impl ClassicGroup {
         let reserved_bytes = if is_reserved { PENDING_MEMBER_BYTES } else { 0 };
         let allowance = allowance.with_max_members(settings.max_classic_members);
         self.members.admit(&info, allowance.after_freeing(reserved_bytes))?;
-        if request.member_id.is_empty()
-            && instance.is_none()
-            && version >= MEMBER_ID_REQUIRED_VERSION
-        {
-            if self.pending_member_ids.len() >= MAX_MEMBERS {
-                return Err(ResponseError::GroupMaxSizeReached);
-            }
-            let reserved_ms = info.session_timeout_ms.min(MAX_PENDING_MEMBER_MS);
-            self.pending_member_ids.insert(id.clone(), now_ms + reserved_ms);
-            let error = ResponseError::MemberIdRequired.code();
-            let response = JoinGroupResponse::default().with_error_code(error);
-            return Ok(ready_response(response.with_member_id(id)));
+
+        let is_new_dynamic = request.member_id.is_empty() && instance.is_none();
+        if is_new_dynamic && version >= MEMBER_ID_REQUIRED_VERSION {
+            return self.issue_member_id(&info, now_ms).map(ready_response);
         }
         self.remove_pending_member_id(&id);
         if self.members.is_empty() {
             self.protocol_type = copy_str(&request.protocol_type);
         }
+
+        // A static member that has restarted joins with a new member id, and replaces its old self.
         let replaced = self.members.predecessor(&id, instance).filter(|old| *old.id() != id);
         let is_static_rejoin = replaced.is_some();
         let has_lost_partitions =
@@ -172,15 +174,18 @@ impl ClassicGroup {
         if replaced.is_some_and(|old| *old.id() == self.leader) {
             self.leader = id.clone();
         }
-        let (member, previous) = self.members.upsert(info, now_ms);
+
+        let Upserted { member, previous } = self.members.upsert(info, now_ms);
         let is_new = previous.is_none();
         let has_changed = previous.is_none_or(|old| old.protocols != member.info().protocols);
-        // This request supersedes any earlier one.
+        // This request supersedes the member's earlier requests.
         member.fail_pending_requests(if is_static_rejoin {
             ResponseError::FencedInstanceId
         } else {
             ResponseError::RebalanceInProgress
         });
+
+        // In these cases the member continues in the current generation, without a rebalance.
         match self.state {
             ClassicGroupState::Stable
                 if is_static_rejoin
@@ -199,11 +204,13 @@ impl ClassicGroup {
             }
             _ => {}
         }
+
         let (sender, response) = oneshot::channel();
         if let Some(member) = self.members.get_mut(&id) {
             member.state.awaiting_join = Some(sender);
         }
         self.prepare_rebalance(now_ms);
+        // In a group's first rebalance, each new member restarts the wait for further members.
         if let ClassicGroupState::PreparingRebalance { until_ms, max_until_ms: Some(max_ms) } =
             &mut self.state
             && is_new
@@ -212,6 +219,22 @@ impl ClassicGroup {
         }
         self.try_complete_join(now_ms);
         Ok(response)
+    }
+
+    /// Reserves a new member's id, and returns the response that asks it to join again with the id.
+    fn issue_member_id(
+        &mut self,
+        info: &MemberInfo,
+        now_ms: u64,
+    ) -> Result<JoinGroupResponse, ResponseError> {
+        if self.pending_member_ids.len() >= MAX_MEMBERS {
+            return Err(ResponseError::GroupMaxSizeReached);
+        }
+        let reserved_ms = info.session_timeout_ms.min(MAX_PENDING_MEMBER_MS);
+        self.pending_member_ids.insert(info.id.clone(), now_ms + reserved_ms);
+        Ok(JoinGroupResponse::default()
+            .with_error_code(ResponseError::MemberIdRequired.code())
+            .with_member_id(info.id.clone()))
     }
 
     fn remove_pending_member_id(&mut self, id: &StrBytes) -> bool {
@@ -281,7 +304,7 @@ impl ClassicGroup {
         for member in self.members.iter_mut() {
             member.state.sync_deadline_ms = None;
             if member.state.awaiting_sync.is_some() {
-                member.last_seen_ms = now_ms; // It was alive while it waited.
+                member.last_seen_ms = now_ms; // The member was alive while it waited.
                 member.fail_pending_requests(ResponseError::RebalanceInProgress);
             }
         }
@@ -300,6 +323,8 @@ impl ClassicGroup {
         let ClassicGroupState::PreparingRebalance { until_ms, max_until_ms } = self.state else {
             return;
         };
+
+        // A member that has disconnected while it waited no longer counts as joined.
         for member in self.members.iter_mut() {
             if member.state.awaiting_join.as_ref().is_some_and(oneshot::Sender::is_closed) {
                 member.state.awaiting_join = None;
@@ -309,14 +334,18 @@ impl ClassicGroup {
         let has_joined = |member: &ClassicMember| member.state.awaiting_join.is_some();
         self.members.retain(|member| has_joined(member) || member.state.had_generation);
         let all_joined = self.members.iter().all(has_joined);
-        if now_ms < until_ms && (max_until_ms.is_some() || !all_joined) {
+        let is_first_rebalance = max_until_ms.is_some();
+        if now_ms < until_ms && (is_first_rebalance || !all_joined) {
             return;
         }
+
+        // A static member that has not rejoined stays in the group until its session expires.
         self.members.retain(|member| has_joined(member) || member.info().instance_id.is_some());
         if self.members.is_empty() {
             self.state = ClassicGroupState::Empty;
             self.generation += 1;
-            (self.protocol, self.leader) = Default::default();
+            self.protocol = StrBytes::default();
+            self.leader = StrBytes::default();
             return;
         }
         let Some(first) = self.members.iter().find(|member| has_joined(member)) else {
@@ -333,6 +362,7 @@ impl ClassicGroup {
     }
 
     fn start_generation(&mut self, now_ms: u64) {
+        debug_assert!(self.members.get(&self.leader).is_some(), "the leader is a member");
         self.generation = self.generation.max(self.highest_generation) + 1;
         self.protocol = self.select_protocol();
         self.state = ClassicGroupState::CompletingRebalance;
@@ -387,13 +417,16 @@ impl ClassicGroup {
         if let ClassicGroupState::PreparingRebalance { .. } = self.state {
             return Err(ResponseError::RebalanceInProgress);
         }
+
         if self.state == ClassicGroupState::CompletingRebalance && *id == self.leader {
             self.store_assignments(request, allowance)?;
             self.state = ClassicGroupState::Stable;
         }
+
         let (sender, response) = oneshot::channel();
         let member = self.members.get_mut(id).ok_or(ResponseError::UnknownMemberId)?;
-        member.fail_pending_requests(ResponseError::RebalanceInProgress); // Supersedes any earlier request.
+        // This request supersedes the member's earlier requests.
+        member.fail_pending_requests(ResponseError::RebalanceInProgress);
         member.state.awaiting_sync = Some(sender);
         member.state.sync_deadline_ms = None;
         member.last_seen_ms = now_ms;
@@ -410,16 +443,11 @@ impl ClassicGroup {
         allowance: Allowance,
     ) -> Result<(), ResponseError> {
         let entries = request.assignments.iter();
-        // Members may have left since the leader got their list.
-        if entries.len() > 2 * MAX_MEMBERS
-            || entries
-                .clone()
-                .map(|entry| entry.member_id.len() + entry.assignment.len())
-                .sum::<usize>()
-                > MAX_ASSIGNMENTS_BYTES
-        {
+        let sizes = entries.clone().map(|entry| entry.member_id.len() + entry.assignment.len());
+        if entries.len() > MAX_ASSIGNMENTS || sizes.sum::<usize>() > MAX_ASSIGNMENTS_BYTES {
             return Err(ResponseError::GroupMaxSizeReached);
         }
+
         let entries: HashMap<_, _> =
             entries.map(|entry| (&entry.member_id, &*entry.assignment)).collect();
         let assignment = |member: &ClassicMember| entries.get(member.id()).copied().unwrap_or(&[]);
@@ -432,6 +460,7 @@ impl ClassicGroup {
         if !allowance.admits(old_bytes, new_bytes, Growth::ExistingMember) {
             return Err(ResponseError::GroupMaxSizeReached);
         }
+
         for member in self.members.iter_mut() {
             let assignment = assignment(member);
             if member.state.assignment != assignment {
@@ -571,7 +600,7 @@ impl ClassicGroup {
         let mut lookups = 0;
         for member in self.members.iter() {
             let metadata = member.metadata(&self.protocol);
-            // Most members have the same topics. They follow the version and their count.
+            // Most members have the same topics, which are at the start of the metadata.
             if previous.as_ref().is_some_and(|previous: &Bytes| metadata.starts_with(previous)) {
                 continue;
             }
@@ -583,7 +612,8 @@ impl ClassicGroup {
                     return None;
                 }
             }
-            previous = Some(metadata.slice(..6 + names.0.len()));
+            let TopicNames(encoded_names) = &names;
+            previous = Some(metadata.slice(..SUBSCRIPTION_HEADER_BYTES + encoded_names.len()));
         }
         topics.sort_unstable();
         Some(topics)
@@ -663,7 +693,7 @@ impl Group for ClassicGroup {
         }
     }
 
-    fn take_unsaved(&mut self) -> Vec<(String, Option<Vec<u8>>)> {
+    fn take_unsaved(&mut self) -> Vec<RegisterChange> {
         self.members.take_unsaved()
     }
 }

@@ -18,17 +18,20 @@ use kafka_protocol::messages::{ConsumerGroupHeartbeatRequest, ConsumerGroupHeart
 use kafka_protocol::protocol::StrBytes;
 use member::{ConsumerMember, ConsumerState, SubscriptionStatus};
 use straum_protocol::batch::StaticApiError;
-use straum_protocol::consumer_protocol::{MAX_TOPIC_NAMES, TopicNames};
+use straum_protocol::consumer_protocol::TopicNames;
 use target::TargetState;
 use uuid::Uuid;
 
 use super::assignor::Assignor;
 use super::lag::Assignments;
-use super::member::{MemberInfo, Members};
+use super::member::{MemberInfo, Members, Upserted, subscribed_topic_names};
 use super::memory::{Allowance, allocated_bytes};
 use super::partitions::{PartitionId, PartitionSet};
-use super::stored::{GroupType, StoredGroup, StoredMember};
-use super::{ClientInfo, Group, OffsetCommitter, copy_str};
+use super::stored::{GroupType, RegisterChange, StoredGroup, StoredMember};
+use super::{
+    ClientInfo, FENCED_MEMBER_EPOCH, GROUP_TOO_LARGE, Group, OffsetCommitter, UNKNOWN_MEMBER,
+    copy_str,
+};
 use crate::metadata::image::MetadataImage;
 use crate::metadata::topics::MAX_TOTAL_PARTITIONS;
 
@@ -37,16 +40,13 @@ use crate::metadata::topics::MAX_TOTAL_PARTITIONS;
 const ASSIGNING_HEARTBEAT_INTERVAL_MS: u64 = 500;
 
 /// The epoch with which a member joins.
-const JOIN_EPOCH: i32 = 0;
+pub(super) const JOIN_EPOCH: i32 = 0;
 
 /// The epoch with which a member leaves.
 const LEAVE_EPOCH: i32 = -1;
 
 /// The epoch with which a static member leaves temporarily.
 const STATIC_LEAVE_EPOCH: i32 = -2;
-
-const UNKNOWN_MEMBER: StaticApiError =
-    (ResponseError::UnknownMemberId, "the member is not in the group");
 
 /// A consumer group.
 #[derive(Debug, Default)]
@@ -58,7 +58,8 @@ pub struct ConsumerGroup {
 }
 
 impl ConsumerGroup {
-    /// Creates a group whose members' targets are what they have, until a heartbeat arrives.
+    /// Creates a group in which each member's target assignment is its current assignment. The
+    /// next heartbeat computes a new target assignment.
     fn with_members(epoch: i32, members: Members<ConsumerState>) -> Self {
         Self { epoch, target: TargetState::settled(members.iter()), members }
     }
@@ -88,7 +89,8 @@ impl ConsumerGroup {
         request: &ConsumerGroupHeartbeatRequest,
         id: &StrBytes,
         client: ClientInfo,
-        (image, mut allowance): (&MetadataImage, Allowance),
+        image: &MetadataImage,
+        mut allowance: Allowance,
         now_ms: u64,
     ) -> Result<ConsumerGroupHeartbeatResponse, StaticApiError> {
         self.check_instance_id(request, id)?;
@@ -98,6 +100,7 @@ impl ConsumerGroup {
             self.update_target(image, allowance, now_ms);
             return Ok(response.with_member_epoch(request.member_epoch));
         }
+
         let reported = request.topic_partitions.as_deref();
         let counts = reported.unwrap_or_default().iter().map(|topic| topic.partitions.len().max(1));
         if counts.sum::<usize>() > MAX_TOTAL_PARTITIONS as usize {
@@ -110,32 +113,26 @@ impl ConsumerGroup {
         });
         let is_joining = request.member_epoch == JOIN_EPOCH;
         if !is_joining {
-            let state = &self.members.get(id).ok_or(UNKNOWN_MEMBER)?.state;
-            // The response with the new epoch may have been lost. If so, the member owns no
-            // partition outside its assignment.
-            let is_behind = || {
-                let is_assigned = |partition| state.assigned.contains(partition);
-                request.member_epoch == state.previous_epoch
-                    && owned.clone().is_some_and(|mut owned| owned.all(is_assigned))
-            };
-            if state.has_left_temporarily || request.member_epoch != state.epoch && !is_behind() {
-                let reason = "the member epoch is fenced; the member must abandon all its partitions and rejoin";
-                return Err((ResponseError::FencedMemberEpoch, reason));
+            let member = self.members.get(id).ok_or(UNKNOWN_MEMBER)?;
+            if member.state.is_fenced(request.member_epoch, owned.clone()) {
+                return Err(FENCED_MEMBER_EPOCH);
             }
         }
+
         let settings = image.group_settings(&request.group_id);
         if let Some(info) = self.updated_info(request, id, client, settings.session_timeout_ms)? {
             allowance = allowance.with_max_members(settings.max_consumer_members);
-            let reason = "the group has too many members, or its metadata exceeds the memory limit";
-            allowance = self.members.admit(&info, allowance).map_err(|error| (error, reason))?;
+            allowance = self.members.admit(&info, allowance).map_err(|_| GROUP_TOO_LARGE)?;
             self.upsert_member(info, is_joining, now_ms);
         }
         self.members.get_mut(id).ok_or(UNKNOWN_MEMBER)?.last_seen_ms = now_ms;
+
         self.update_target(image, allowance, now_ms);
         let may_own = |lost: &PartitionSet| {
             owned.clone().is_none_or(|mut owned| owned.any(|partition| lost.contains(partition)))
         };
         let has_changed = self.reconcile(id, may_own, allowance, now_ms)?;
+
         let state = &self.members.get(id).ok_or(UNKNOWN_MEMBER)?.state;
         // Resend the assignment to a member that reports its partitions: an earlier response may
         // have been lost.
@@ -167,9 +164,12 @@ impl ConsumerGroup {
         let previous = self.members.predecessor(id, instance).map(ConsumerMember::info);
         let mut info = previous.cloned().unwrap_or_default();
         if info.is_classic() {
-            info.topic_names.0 = info.topic_names.0.to_vec().into();
+            // The names are a slice of a protocol's metadata, which a copy does not keep alive.
+            let TopicNames(names) = &mut info.topic_names;
+            *names = names.to_vec().into();
             info.protocols = Box::default();
         }
+
         let is_joining = request.member_epoch == JOIN_EPOCH;
         if is_joining {
             info.id = copy_str(id);
@@ -180,11 +180,7 @@ impl ConsumerGroup {
             info.rack_id = request.rack_id.as_ref().map(copy_str);
         }
         if let Some(names) = &request.subscribed_topic_names {
-            let names = Some(names).filter(|names| names.len() <= MAX_TOPIC_NAMES);
-            let reason = "the subscription has too many topic names, or they are too long";
-            info.topic_names = names
-                .and_then(|names| TopicNames::new(names))
-                .ok_or((ResponseError::GroupMaxSizeReached, reason))?;
+            info.topic_names = subscribed_topic_names(names)?;
         }
         if let Some(pattern) = &request.subscribed_topic_regex {
             info.pattern = copy_str(pattern);
@@ -196,6 +192,7 @@ impl ConsumerGroup {
             info.rebalance_timeout_ms = timeout_ms;
         }
         info.session_timeout_ms = session_timeout_ms;
+
         let is_resubscribed =
             previous.is_none_or(|previous| !previous.has_same_subscription(&info));
         let has_changed = is_joining || is_resubscribed || has_moved;
@@ -207,18 +204,22 @@ impl ConsumerGroup {
             info.client = client;
         }
         let is_updated = |previous: &MemberInfo| {
-            let timeouts = |info: &MemberInfo| (info.session_timeout_ms, info.rebalance_timeout_ms);
-            timeouts(previous) != timeouts(&info) || !is_plain && *previous != info
+            previous.session_timeout_ms != info.session_timeout_ms
+                || previous.rebalance_timeout_ms != info.rebalance_timeout_ms
+                || !is_plain && *previous != info
         };
         Ok((has_changed || previous.is_some_and(is_updated)).then_some(info))
     }
 
-    /// Adds or updates a member. One that joins again has no partitions, but keeps its target
+    /// Adds or updates a member. A member that joins again has no partitions, but keeps its target
     /// assignment.
     fn upsert_member(&mut self, info: MemberInfo, is_joining: bool, now_ms: u64) {
         let member_count = self.members.len();
-        let (member, previous) = self.members.upsert(info, now_ms);
-        if previous.as_ref().is_none_or(|it| it.memory_bytes() < member.info().memory_bytes()) {
+        let Upserted { member, previous } = self.members.upsert(info, now_ms);
+        let info_bytes = member.info().memory_bytes();
+        let has_grown = previous.as_ref().is_none_or(|old| old.memory_bytes() < info_bytes);
+        if has_grown {
+            // The growth was admitted, so the group had free memory for its last change.
             self.target.admitted_bytes = None;
         }
         if is_joining {
@@ -229,7 +230,8 @@ impl ConsumerGroup {
             member.state.status = SubscriptionStatus::New;
             self.invalidate_target();
         } else if self.members.len() < member_count {
-            self.invalidate_target(); // It has displaced the member that had its id.
+            // The member has displaced another member that had its id.
+            self.invalidate_target();
         }
     }
 
@@ -288,7 +290,7 @@ impl ConsumerGroup {
     }
 
     /// Moves a member toward its target assignment, and returns whether its assignment has changed.
-    /// Removes it instead if its subscription was rejected.
+    /// Removes the member instead if its subscription was rejected.
     fn reconcile(
         &mut self,
         id: &StrBytes,
@@ -441,7 +443,7 @@ impl Group for ConsumerGroup {
         }
     }
 
-    fn take_unsaved(&mut self) -> Vec<(String, Option<Vec<u8>>)> {
+    fn take_unsaved(&mut self) -> Vec<RegisterChange> {
         self.members.take_unsaved()
     }
 }

@@ -9,6 +9,7 @@
 //! - A response waits for the shard's membership writes that are in flight.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
@@ -26,10 +27,13 @@ use crate::metadata::shards::{SHARD_COUNT, Shard, ShardOwner};
 /// The work of one step of loading shards.
 const LOAD_WORK: usize = 2 * WORK_PER_MS;
 
+/// The interval between checks of whether the background assignor has finished, in milliseconds.
+const ASSIGNOR_POLL_INTERVAL_MS: u64 = 1;
+
 /// A shard whose groups are in memory. Valid until the shard is unloaded.
 #[derive(Clone, Copy, Debug)]
 pub struct LoadedShard {
-    /// Distinguishes this load from every other in the process, even within one epoch.
+    /// Distinguishes this load from every other load in the process, even within one epoch.
     pub id: u64,
     /// When the shard was loaded.
     pub loaded_at: Now,
@@ -44,14 +48,38 @@ impl LoadedShard {
     }
 }
 
+/// The progress of a load that takes several steps.
+#[derive(Debug)]
+struct ShardLoad {
+    epoch: RegisterVersion,
+    /// The name of the next register to read.
+    next_register: String,
+}
+
 #[derive(Debug, Default)]
 struct ShardState {
+    /// Invariant: `loaded` and `loading` are never both set.
     loaded: Option<LoadedShard>,
-    /// The epoch of a load in progress, and the name of the next register to read.
-    loading: Option<(RegisterVersion, String)>,
+    loading: Option<ShardLoad>,
     /// The membership writes in flight, oldest first, each with the responses that wait for it.
     writes: VecDeque<Vec<oneshot::Sender<bool>>>,
     proposed_parts: multipart_values::ProposedParts,
+}
+
+impl ShardState {
+    /// Returns the coordinator epoch of the groups in memory, or `None` if there are none.
+    fn epoch(&self) -> Option<RegisterVersion> {
+        assert!(self.loaded.is_none() || self.loading.is_none());
+        self.loaded.map(|loaded| loaded.epoch).or(self.loading.as_ref().map(|load| load.epoch))
+    }
+}
+
+/// The thread on which the background assignor runs a job.
+#[derive(Debug)]
+struct AssignorThread {
+    thread: JoinHandle<AssignmentOutcome>,
+    /// When the thread was last found running, in milliseconds of the monotonic clock.
+    polled_at_ms: u64,
 }
 
 /// The group coordinator. It does no I/O: the caller proposes its writes and reports the results.
@@ -62,8 +90,7 @@ pub struct GroupCoordinator {
     shards: [ShardState; SHARD_COUNT],
     last_load_id: u64,
     is_loading: bool,
-    /// The background assignor's thread, and when it was last found running.
-    assignor: Option<(JoinHandle<AssignmentOutcome>, u64)>,
+    assignor: Option<AssignorThread>,
 }
 
 impl GroupCoordinator {
@@ -87,7 +114,7 @@ impl GroupCoordinator {
     /// clock.
     pub fn next_deadline_ms(&self) -> Option<u64> {
         let assignor_ms = match &self.assignor {
-            Some((_, polled_ms)) => Some(polled_ms + 1),
+            Some(assignor) => Some(assignor.polled_at_ms + ASSIGNOR_POLL_INTERVAL_MS),
             None => self.groups.has_queued_jobs().then_some(0),
         };
         let deadlines = [self.groups.next_deadline_ms(), assignor_ms, self.is_loading.then_some(0)];
@@ -98,17 +125,20 @@ impl GroupCoordinator {
     /// [`take_writes`](Self::take_writes) must be called afterward.
     pub fn tick(&mut self, image: &MetadataImage, now: Now) {
         self.groups.tick(image, now);
-        if let Some((thread, _)) = self.assignor.take_if(|(thread, _)| thread.is_finished()) {
-            let outcome = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+
+        if let Some(finished) = self.assignor.take_if(|assignor| assignor.thread.is_finished()) {
+            let outcome = finished.thread.join().unwrap_or_else(|panic| resume_unwind(panic));
             self.groups.finish_job(outcome, now);
         }
-        if let Some((_, polled_ms)) = &mut self.assignor {
-            *polled_ms = now.elapsed_ms;
+
+        let polled_at_ms = now.elapsed_ms;
+        if let Some(running) = &mut self.assignor {
+            running.polled_at_ms = polled_at_ms;
         } else if let Some(job) = self.groups.start_job(image).map(Arc::new) {
             let builder = thread::Builder::new().name("assignor".into());
-            let shared = Arc::clone(&job);
-            match builder.spawn(move || shared.run()) {
-                Ok(thread) => self.assignor = Some((thread, now.elapsed_ms)),
+            let job_for_thread = Arc::clone(&job);
+            match builder.spawn(move || job_for_thread.run()) {
+                Ok(thread) => self.assignor = Some(AssignorThread { thread, polled_at_ms }),
                 Err(_) => self.groups.finish_job(job.run(), now),
             }
         }
@@ -147,24 +177,26 @@ impl GroupCoordinator {
         self.is_loading = false;
         for shard in Shard::all() {
             let owner @ ShardOwner { epoch, .. } = image.shard_owner(shard);
-            let ShardState { loaded, loading, .. } = &self.shards[shard.index()];
-            let held = loaded.map(|loaded| loaded.epoch).or(loading.as_ref().map(|load| load.0));
-            if held.is_some_and(|held| held != epoch || !owns(owner)) {
+            let held_epoch = self.shards[shard.index()].epoch();
+            if held_epoch.is_some_and(|held| held != epoch || !owns(owner)) {
                 self.unload(shard);
             }
             let state = &mut self.shards[shard.index()];
             if !owns(owner) || state.loaded.is_some() || !state.writes.is_empty() {
                 continue;
             }
+
             // No other broker writes these registers in this epoch, so the steps are consistent.
             let prefix = shard.groups_prefix();
-            let first = state.loading.take().map_or_else(|| prefix.clone(), |(_, next)| next);
+            let first =
+                state.loading.take().map_or_else(|| prefix.clone(), |load| load.next_register);
             let mut registers = multipart_values::scan(engine, &prefix, &first).peekable();
             while work < LOAD_WORK && registers.peek().is_some() {
                 work += self.groups.restore_next(&mut registers, now)?;
             }
+
             if let Some((next, _)) = registers.next() {
-                state.loading = Some((epoch, next.to_owned()));
+                state.loading = Some(ShardLoad { epoch, next_register: next.to_owned() });
                 self.is_loading = true;
             } else {
                 self.groups.finish_restore(shard);
@@ -182,7 +214,9 @@ impl GroupCoordinator {
         for waiter in state.writes.iter_mut().flat_map(|waiters| waiters.drain(..)) {
             waiter.send(false).ok(); // The client may have disconnected.
         }
-        if state.loaded.take().is_some() | state.loading.take().is_some() {
+        if state.epoch().is_some() {
+            state.loaded = None;
+            state.loading = None;
             self.groups.unload_shard(shard);
         }
     }
@@ -202,6 +236,7 @@ impl GroupCoordinator {
                 state.proposed_parts.clear();
             }
             state.writes.push_back(Vec::new());
+
             let mut batch = WriteBatch::default();
             loaded.fence(&mut batch);
             for (name, value) in changes {

@@ -1,5 +1,6 @@
 //! Consumer lag. A group has a lag in each partition that is assigned to one of its members, and in
-//! each for which it has committed an offset. There can be millions, so they are read in pages.
+//! each partition for which it has committed an offset. There can be millions of such partitions,
+//! so they are read in pages.
 //!
 //! A consumer that hangs stops polling, and leaves its group. So that its lag does not disappear, a
 //! group that has become empty counts its last assignments for a while.
@@ -34,6 +35,9 @@ const GROUP_ID_BYTES_PER_VISIT: usize = 256;
 /// A visit of a share-partition counts once more for each this many runs of in-flight records.
 const RUNS_PER_VISIT: usize = 32;
 
+/// Decoding a classic member's assignment counts as one visit for each this many bytes.
+const ASSIGNMENT_BYTES_PER_VISIT: usize = 16;
+
 /// The work of finding the next group, which looks into every shard.
 const GROUP_WORK: usize = 8;
 
@@ -41,7 +45,7 @@ const GROUP_WORK: usize = 8;
 /// groups. Unlike a commit, such a partition costs a client nothing.
 const MAX_UNCOMMITTED_PARTITIONS: usize = 100_000;
 
-/// The same for empty groups. They have their own limit, so that they cannot displace the others.
+/// The same limit for empty groups. It is separate, so that they cannot displace active groups.
 const MAX_UNCOMMITTED_PARTITIONS_OF_EMPTY_GROUPS: usize = 30_000;
 
 /// Returns a group's lag in a log, in records. Without a committed offset, or with one below the
@@ -64,18 +68,18 @@ pub fn retained_offsets(engine: &Engine, log: &str) -> Range<Offset> {
 /// The number of a share-partition's in-flight records in each state.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct InFlightCounts {
-    /// Those that a member holds.
+    /// The records that a member holds.
     pub acquired: u64,
-    /// Those that wait to be delivered again.
+    /// The records that wait to be delivered again.
     pub available: u64,
-    /// Those that wait for their dead letters.
+    /// The records that wait for their dead letters.
     pub archiving: u64,
 }
 
 impl InFlightCounts {
-    fn of(share: &SharePartition) -> Self {
+    fn of(share_partition: &SharePartition) -> Self {
         let mut counts = Self::default();
-        for run in share.runs() {
+        for run in share_partition.runs() {
             match run.state {
                 RecordState::Acquired(_) => counts.acquired += run.count(),
                 RecordState::Available => counts.available += run.count(),
@@ -128,14 +132,15 @@ impl Assignments {
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        let encoded = self.encoded.iter().map(|it| size_of::<Bytes>() + allocated_bytes(it.len()));
+        let encoded =
+            self.encoded.iter().map(|bytes| size_of::<Bytes>() + allocated_bytes(bytes.len()));
         let ranges = allocated_bytes(self.ranges.capacity() * size_of::<PartitionRange>());
         encoded.sum::<usize>() + ranges
     }
 
     /// Returns the work of [`resolve`](Self::resolve).
     fn work(&self) -> usize {
-        let encoded = self.encoded.iter().map(|bytes| 1 + bytes.len() / 16);
+        let encoded = self.encoded.iter().map(|bytes| 1 + bytes.len() / ASSIGNMENT_BYTES_PER_VISIT);
         encoded.sum::<usize>() + self.ranges.len()
     }
 
@@ -154,13 +159,15 @@ struct GroupScan {
     id: Arc<str>,
     unresolved: Option<Assignments>,
     assigned: PartitionSet,
-    /// If not, `assigned` is what the last members had.
+    /// If the group has no members, `assigned` is what its last members had.
     has_members: bool,
     /// Whether only the committed offsets are visited.
     skips_uncommitted: bool,
     uncommitted_partitions: usize,
-    /// The index of the next range of `assigned`, and how many of its partitions were visited.
-    next_assigned: (usize, u16),
+    /// The index of the current range of `assigned`.
+    range_index: usize,
+    /// The number of partitions of the current range that were visited.
+    visited_in_range: u16,
     next_log: String,
     is_share_group: bool,
 }
@@ -174,7 +181,8 @@ impl GroupScan {
             has_members,
             skips_uncommitted: false,
             uncommitted_partitions: 0,
-            next_assigned: (0, 0),
+            range_index: 0,
+            visited_in_range: 0,
             next_log: String::new(),
             is_share_group: false,
         }
@@ -187,33 +195,36 @@ impl GroupScan {
     }
 
     fn next_assigned(&mut self) -> Option<PartitionId> {
-        let (index, visited) = self.next_assigned;
-        let range = self.assigned.ranges().get(index)?;
-        let number = range.start + visited;
-        self.next_assigned =
-            if number + 1 < range.end { (index, visited + 1) } else { (index + 1, 0) };
+        let range = self.assigned.ranges().get(self.range_index)?;
+        let number = range.start + self.visited_in_range;
+        if number + 1 < range.end {
+            self.visited_in_range += 1;
+        } else {
+            self.range_index += 1;
+            self.visited_in_range = 0;
+        }
         Some((range.topic, number.into()))
     }
 
     /// Like [`read`](Self::read), for a share group.
     fn read_share_partitions(&mut self, page: &mut Page<'_>) -> bool {
-        let shares = page.engine.share_partitions_from(&self.id, &self.next_log);
-        for (_, log, share) in shares.take_while(|(group, ..)| **group == *self.id) {
+        let remaining = page.engine.share_partitions_from(&self.id, &self.next_log);
+        for (_, log, share_partition) in remaining.take_while(|(group, ..)| **group == *self.id) {
             if !page.charge(1 + self.id.len() / GROUP_ID_BYTES_PER_VISIT) {
                 log.clone_into(&mut self.next_log);
                 return false;
             }
             let Some((topic, partition)) = page.image.partition_for_log(log) else { continue };
             let retained = retained_offsets(page.engine, log);
-            page.work += share.run_count() / RUNS_PER_VISIT;
+            page.work += share_partition.run_count() / RUNS_PER_VISIT;
             page.lags.push(PartitionLag {
                 group: Arc::clone(&self.id),
                 topic: Arc::clone(&topic.name),
                 partition,
-                committed_offset: Some(share.start_offset(retained.start).cast_signed()),
-                lag: share.lag(retained),
+                committed_offset: Some(share_partition.start_offset(retained.start).cast_signed()),
+                lag: share_partition.lag(retained),
                 is_assigned: false,
-                in_flight: Some(InFlightCounts::of(share)),
+                in_flight: Some(InFlightCounts::of(share_partition)),
             });
         }
         true
@@ -230,6 +241,7 @@ impl GroupScan {
             return false;
         }
         self.resolve_assignments(image);
+
         let visit_work = 1 + self.id.len() / GROUP_ID_BYTES_PER_VISIT;
         while !self.skips_uncommitted
             && page.charge(visit_work)
@@ -239,11 +251,12 @@ impl GroupScan {
             let Some(log) = topic.log_name(partition) else { continue };
             let committed = engine.committed_offset(&self.id, log);
             self.uncommitted_partitions += usize::from(committed.is_none());
-            page.push(&self.id, (topic, partition), committed.as_ref(), self.has_members);
+            page.push(&self.id, topic, partition, committed.as_ref(), self.has_members);
         }
         if page.is_full() {
             return false;
         }
+
         let offsets = engine.committed_offsets_from(&self.id, &self.next_log);
         for (_, log, committed) in offsets.take_while(|(group, ..)| **group == *self.id) {
             if !page.charge(visit_work) {
@@ -253,7 +266,7 @@ impl GroupScan {
             let Some((topic, partition)) = image.partition_for_log(log) else { continue };
             let is_assigned = self.assigned.contains((topic.id, partition));
             if self.skips_uncommitted || !is_assigned {
-                page.push(&self.id, (topic, partition), Some(&committed), is_assigned);
+                page.push(&self.id, topic, partition, Some(&committed), is_assigned);
             }
         }
         true
@@ -282,7 +295,8 @@ impl Page<'_> {
     fn push(
         &mut self,
         group: &Arc<str>,
-        (topic, partition): (&Topic, i32),
+        topic: &Topic,
+        partition: i32,
         committed: Option<&CommittedOffset<'_>>,
         is_assigned: bool,
     ) {
@@ -292,7 +306,7 @@ impl Page<'_> {
             topic: Arc::clone(&topic.name),
             partition,
             lag: bounds.map_or(0, |bounds| lag(&bounds, committed)),
-            committed_offset: committed.map(|it| it.offset.cast_signed()),
+            committed_offset: committed.map(|committed| committed.offset.cast_signed()),
             is_assigned,
             in_flight: None,
         });
@@ -302,10 +316,10 @@ impl Page<'_> {
 /// Which groups a scan is visiting.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Phase {
-    /// Those that have or had members.
+    /// The groups that have or had members.
     #[default]
     WithMembers,
-    /// Those that have only committed offsets.
+    /// The groups that have only committed offsets.
     WithoutMembers,
     Complete,
 }
@@ -409,6 +423,7 @@ impl LagScan {
             return (!self.skips_consumer_groups)
                 .then(|| self.start_group(id, group, groups.last_assignments(id)));
         }
+
         let Some(id) = engine.groups_after(after.as_deref()).next() else {
             self.phase = Phase::Complete;
             return None;

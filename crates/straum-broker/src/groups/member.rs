@@ -1,22 +1,24 @@
 //! The member state that is common to all group protocols, and the table of a group's members.
 
+use std::cmp::Ordering;
 use std::collections::HashMap;
 use std::mem;
 
 use bytes::{BufMut, Bytes};
 use kafka_protocol::error::ResponseError;
-use kafka_protocol::messages::JoinGroupRequest;
 use kafka_protocol::messages::leave_group_request::MemberIdentity;
+use kafka_protocol::messages::{JoinGroupRequest, TopicName};
 use kafka_protocol::protocol::StrBytes;
 use siphasher::sip::SipHasher13;
-use straum_protocol::consumer_protocol::{TopicNames, read_subscription};
+use straum_protocol::batch::StaticApiError;
+use straum_protocol::consumer_protocol::{MAX_TOPIC_NAMES, TopicNames, read_subscription};
 use straum_protocol::convert::lossless_cast;
 
 use super::assignor::Assignor;
 use super::memory::{Allowance, Growth, allocated_bytes};
 use super::stored::{
-    ASSIGNMENT_SUFFIX, EMPTY_REGISTER_BYTES, REGISTER_BYTES, Reader, StoredMember, put_bytes,
-    put_optional,
+    ASSIGNMENT_SUFFIX, EMPTY_REGISTER_BYTES, REGISTER_BYTES, Reader, RegisterChange, StoredMember,
+    put_bytes, put_optional,
 };
 use super::{ClientInfo, copy_str};
 
@@ -29,6 +31,16 @@ const MAX_PROTOCOLS: usize = 16;
 
 /// The maximum length of the name or type of a protocol, in bytes.
 pub(super) const MAX_PROTOCOL_NAME_BYTES: usize = 128;
+
+/// An upper bound on the fixed-size fields of an encoded [`MemberInfo`], in bytes.
+const ENCODED_FIXED_BYTES: usize = 64;
+
+/// Copies the topic names of a heartbeat's subscription, unless they exceed a limit.
+pub(super) fn subscribed_topic_names(names: &[TopicName]) -> Result<TopicNames, StaticApiError> {
+    let copied = if names.len() <= MAX_TOPIC_NAMES { TopicNames::new(names) } else { None };
+    let reason = "the subscription has too many topic names, or they are too long";
+    copied.ok_or((ResponseError::GroupMaxSizeReached, reason))
+}
 
 /// An assignment protocol that a classic member supports.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,6 +87,7 @@ impl MemberInfo {
         if sizes.sum::<usize>() > MAX_MEMBER_BYTES {
             return Err(ResponseError::GroupMaxSizeReached);
         }
+
         let protocols = protocols.map(|protocol| Protocol {
             name: copy_str(&protocol.name),
             metadata: Bytes::copy_from_slice(&protocol.metadata),
@@ -107,15 +120,17 @@ impl MemberInfo {
         !self.protocols.is_empty()
     }
 
-    /// Returns a key that sorts static members by instance id, and before all others.
-    pub(super) fn static_order(&self) -> (bool, Option<&StrBytes>) {
-        (self.instance_id.is_none(), self.instance_id.as_ref())
+    /// Orders static members by instance id, and before all dynamic members.
+    pub(super) fn cmp_static_first(&self, other: &Self) -> Ordering {
+        let by_kind = self.instance_id.is_none().cmp(&other.instance_id.is_none());
+        by_kind.then_with(|| self.instance_id.cmp(&other.instance_id))
     }
 
-    /// Returns whether the broker would assign the same partitions to both.
+    /// Returns whether the broker would assign the same partitions to both members.
     pub(super) fn has_same_subscription(&self, other: &Self) -> bool {
         self.topic_names.is_same(&other.topic_names)
-            && (&self.pattern, self.assignor) == (&other.pattern, other.assignor)
+            && self.pattern == other.pattern
+            && self.assignor == other.assignor
     }
 
     /// Returns the topic names, unless they are part of a protocol's metadata.
@@ -141,7 +156,8 @@ impl MemberInfo {
     }
 
     fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(64 + self.lengths().map(|bytes| 4 + bytes).sum::<usize>());
+        let string_bytes: usize = self.lengths().map(|bytes| size_of::<u32>() + bytes).sum();
+        let mut out = Vec::with_capacity(ENCODED_FIXED_BYTES + string_bytes);
         let ClientInfo { id: client_id, host, principal } = &self.client;
         for text in [&self.id, client_id, host, principal, &self.pattern] {
             put_bytes(&mut out, text.as_bytes());
@@ -190,8 +206,8 @@ pub(super) trait MemberState: Default {
     /// Returns the value of the assignment's register, or `None` if the member has none yet.
     fn encode(&self) -> Option<Vec<u8>>;
     fn decode(value: &[u8], info: &MemberInfo, now_ms: u64) -> Option<Self>;
-    /// Returns the memory of the assignment, here and in the register. It is part of a member's cost
-    /// from the start.
+    /// Returns the memory of the assignment, here and in the register. A member is charged for it
+    /// from the moment that it joins.
     fn memory_bytes(&self) -> usize;
 }
 
@@ -218,7 +234,10 @@ impl SavedValue {
 
     /// Returns the value if it must be written.
     fn take_unsaved(&mut self, encode: impl FnOnce() -> Option<Vec<u8>>) -> Option<Vec<u8>> {
-        let value = mem::take(&mut self.may_have_changed).then(encode)??;
+        if !mem::take(&mut self.may_have_changed) {
+            return None;
+        }
+        let value = encode()?;
         let previous = mem::replace(self, Self::new(&value));
         (previous.hash != self.hash).then_some(value)
     }
@@ -269,10 +288,18 @@ impl<S: MemberState> Member<S> {
     }
 }
 
-/// The members of a group, in id order. Most groups have few, for which a map would be mostly
-/// empty.
+/// The result of [`Members::upsert`].
+pub(super) struct Upserted<'a, S> {
+    pub(super) member: &'a mut Member<S>,
+    /// The member's previous info, or `None` if the member is new.
+    pub(super) previous: Option<MemberInfo>,
+}
+
+/// The members of a group. They are in a vector because most groups have few members, for which the
+/// node of a map would be mostly empty.
 #[derive(Debug, Default)]
 pub(super) struct Members<S> {
+    /// Invariant: sorted by member id.
     sorted: Vec<Member<S>>,
     last_serial: u64,
     /// The serials of removed members whose registers still exist.
@@ -283,7 +310,7 @@ impl<S: MemberState> Members<S> {
     /// The memory of a member without its strings and partitions, in bytes.
     const MEMBER_BYTES: usize = size_of::<Member<S>>() + 2 * REGISTER_BYTES;
 
-    /// Restores members from their registers. Those that were never part of a generation are
+    /// Restores members from their registers. Members that were never part of a generation are
     /// dropped: their clients may not know their ids.
     pub(super) fn restore(stored: &[StoredMember<'_>], now_ms: u64) -> Option<Self> {
         let mut members = Self { sorted: Vec::with_capacity(stored.len()), ..Self::default() };
@@ -308,7 +335,8 @@ impl<S: MemberState> Members<S> {
         Some(members)
     }
 
-    /// Returns the members for a group of the other protocol, or `None` if `state` does.
+    /// Returns the members for a group of the other protocol, or `None` if `state` returns `None`
+    /// for any member.
     pub(super) fn migrate<T>(
         &self,
         mut state: impl FnMut(&Member<S>) -> Option<T>,
@@ -359,7 +387,8 @@ impl<S: MemberState> Members<S> {
         candidates.find(|member| member.info.instance_id.as_ref() == Some(instance))
     }
 
-    /// Returns the member that a joining one replaces: the holder of its instance id, or itself.
+    /// Returns the member that a joining member replaces: the holder of its instance id, or else
+    /// the holder of its member id.
     pub(super) fn predecessor(
         &self,
         id: &StrBytes,
@@ -375,29 +404,30 @@ impl<S: MemberState> Members<S> {
         info: &MemberInfo,
         allowance: Allowance,
     ) -> Result<Allowance, ResponseError> {
-        let (old_bytes, growth) = match self.predecessor(&info.id, info.instance_id.as_ref()) {
-            Some(member) => (Self::MEMBER_BYTES + member.info_bytes, Growth::ExistingMember),
+        let predecessor = self.predecessor(&info.id, info.instance_id.as_ref());
+        let growth = match predecessor {
+            Some(_) => Growth::ExistingMember,
             None if self.len() >= allowance.max_members => {
                 return Err(ResponseError::GroupMaxSizeReached);
             }
-            None if self.is_empty() => (0, Growth::NewGroup),
-            None => (0, Growth::NewMember),
+            None if self.is_empty() => Growth::NewGroup,
+            None => Growth::NewMember,
         };
-        let state_bytes = if old_bytes == 0 { S::default().memory_bytes() } else { 0 };
+
+        // A predecessor passes on its state, so only a new member is charged for that.
+        let old_bytes = predecessor.map_or(0, |member| Self::MEMBER_BYTES + member.info_bytes);
+        let state_bytes = if predecessor.is_none() { S::default().memory_bytes() } else { 0 };
         let new_bytes = Self::MEMBER_BYTES + info.memory_bytes() + state_bytes;
         let fits = info.lengths().sum::<usize>() <= MAX_MEMBER_BYTES
             && allowance.admits(old_bytes, new_bytes, growth);
-        let remaining = allowance.after_adding(new_bytes.saturating_sub(old_bytes));
-        fits.then_some(remaining).ok_or(ResponseError::GroupMaxSizeReached)
+        if !fits {
+            return Err(ResponseError::GroupMaxSizeReached);
+        }
+        Ok(allowance.after_adding(new_bytes.saturating_sub(old_bytes)))
     }
 
     /// Adds a member, or updates its [predecessor](Self::predecessor), which keeps its state.
-    /// Returns the member and its previous info.
-    pub(super) fn upsert(
-        &mut self,
-        info: MemberInfo,
-        now_ms: u64,
-    ) -> (&mut Member<S>, Option<MemberInfo>) {
+    pub(super) fn upsert(&mut self, info: MemberInfo, now_ms: u64) -> Upserted<'_, S> {
         let predecessor = self.predecessor(&info.id, info.instance_id.as_ref());
         let old_index = predecessor.and_then(|member| self.position(member.id()).ok());
         let mut member = if let Some(index) = old_index {
@@ -418,6 +448,7 @@ impl<S: MemberState> Members<S> {
         member.last_seen_ms = now_ms;
         member.saved_info.may_have_changed = true;
         let previous = mem::replace(&mut member.info, info);
+
         let index = self.position(member.id()).unwrap_or_else(|index| index);
         if self.get(member.id()).is_some() {
             // The member id was in use with another instance id.
@@ -425,7 +456,8 @@ impl<S: MemberState> Members<S> {
         }
         self.sorted.reserve_exact(1);
         self.sorted.insert(index, member);
-        (&mut self.sorted[index], old_index.map(|_| previous))
+        debug_assert!(self.sorted.is_sorted_by(|left, right| left.id() <= right.id()));
+        Upserted { member: &mut self.sorted[index], previous: old_index.map(|_| previous) }
     }
 
     /// Removes the members that `keep` rejects. Returns whether there were any.
@@ -465,6 +497,7 @@ impl<S: MemberState> Members<S> {
                 Ok(())
             });
         let results = results.collect();
+
         let mut has_left = has_left.into_iter();
         self.retain(|member| {
             let has_left = has_left.next() == Some(true);
@@ -486,19 +519,22 @@ impl<S: MemberState> Members<S> {
         self.iter().map(|member| bytes(member) as usize).sum()
     }
 
-    /// Takes the changes of the members' registers. Names are relative to the group's register.
-    pub(super) fn take_unsaved(&mut self) -> Vec<(String, Option<Vec<u8>>)> {
-        let name = |serial: u64, suffix: &str| format!("/{serial}{suffix}");
+    /// Takes the changes of the members' registers.
+    pub(super) fn take_unsaved(&mut self) -> Vec<RegisterChange> {
         let mut changes = Vec::new();
+        let mut push = |serial: u64, suffix: &str, value| {
+            changes.push(RegisterChange { suffix: format!("/{serial}{suffix}"), value });
+        };
         for serial in mem::take(&mut self.removed) {
-            changes.extend(["", ASSIGNMENT_SUFFIX].map(|suffix| (name(serial, suffix), None)));
+            push(serial, "", None);
+            push(serial, ASSIGNMENT_SUFFIX, None);
         }
         for member in &mut self.sorted {
             if let Some(value) = member.saved_info.take_unsaved(|| Some(member.info.encode())) {
-                changes.push((name(member.serial, ""), Some(value)));
+                push(member.serial, "", Some(value));
             }
             if let Some(value) = member.saved_assignment.take_unsaved(|| member.state.encode()) {
-                changes.push((name(member.serial, ASSIGNMENT_SUFFIX), Some(value)));
+                push(member.serial, ASSIGNMENT_SUFFIX, Some(value));
             }
         }
         changes

@@ -1,8 +1,8 @@
-//! The groups' share of the memory budget, and who may use what is left of it.
+//! The groups' allotment of the memory budget, and who may use what is left of it.
 //!
-//! A request that adds bytes must leave a reserve free. The reserve grows with what its tenant and
-//! its group already use, so the heaviest are rejected first, long before the share is full (the
-//! dynamic thresholds of Choudhury and Hahne, 1998).
+//! A request that adds bytes must leave a reserve free. The reserve grows with what the request's
+//! tenant and group already use, so the heaviest tenants are rejected first, long before the
+//! allotment is full (the dynamic thresholds of Choudhury and Hahne, 1998).
 
 use std::collections::HashMap;
 
@@ -15,12 +15,31 @@ const MAX_GROUP_BYTES: usize = 32 * 1024 * 1024;
 /// and a reference count.
 const ALLOCATION_BYTES: usize = 48;
 
+/// A tenant must leave this fraction of its own memory free.
+const TENANT_RESERVE_DIVISOR: usize = 8;
+
+/// One step of the reserve is this fraction of the allotment. A request must leave one to three
+/// steps free for its kind of [`Growth`], and one more step for its group.
+const STEP_DIVISOR: usize = 64;
+
+/// A step for a kind of [`Growth`] is at most this multiple of the tenant's memory, so that light
+/// tenants can use the reserve.
+const MAX_STEP_PER_TENANT_BYTE: usize = 4;
+
+/// The step for a group is at most this multiple of the group's memory.
+const MAX_STEP_PER_GROUP_BYTE: usize = 64;
+
+/// The registers of other brokers' groups count up to this multiple of the tenant's memory. Other
+/// brokers admit their groups without asking, which must not lock out light tenants here.
+const MAX_FOREIGN_PER_TENANT_BYTE: usize = 8;
+
 /// Returns the memory of an allocation of `bytes` bytes.
 pub(super) fn allocated_bytes(bytes: usize) -> usize {
     if bytes == 0 { 0 } else { bytes + ALLOCATION_BYTES }
 }
 
-/// What a request adds. When memory is scarce, the later kinds are rejected first.
+/// What a request adds. When memory is scarce, the later kinds are rejected first: each value is
+/// the number of steps of the reserve that the request must leave free.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Growth {
     ExistingMember = 1,
@@ -51,7 +70,7 @@ impl GroupMemory {
         Self { limit_bytes, used_bytes: 0, foreign_bytes: 0, tenants: HashMap::new() }
     }
 
-    /// Returns the groups' share of the memory budget, in bytes.
+    /// Returns the groups' allotment of the memory budget, in bytes.
     pub fn limit_bytes(&self) -> usize {
         self.limit_bytes
     }
@@ -63,7 +82,8 @@ impl GroupMemory {
         self.used_bytes
     }
 
-    /// Returns whether the heaviest tenant may soon be rejected.
+    /// Returns whether three quarters of the allotment are in use, so that the heaviest tenant may
+    /// soon be rejected.
     pub fn is_scarce(&self) -> bool {
         self.used_bytes > self.limit_bytes / 4 * 3
     }
@@ -118,14 +138,15 @@ impl Allowance {
     pub(super) fn admits(self, old_bytes: usize, new_bytes: usize, growth: Growth) -> bool {
         let Self { limit_bytes, used_bytes, foreign_bytes, tenant_bytes, group_bytes, .. } =
             self.after_adding(new_bytes.saturating_sub(old_bytes));
-        let step_bytes = limit_bytes / 64;
-        // Other brokers admit their groups without asking, which must not lock out light tenants.
-        let reserve_bytes = tenant_bytes / 8
-            + foreign_bytes.min(8 * tenant_bytes)
-            + step_bytes.min(4 * tenant_bytes) * growth as usize
-            + step_bytes.min(64 * group_bytes);
-        new_bytes <= old_bytes
-            || group_bytes <= MAX_GROUP_BYTES && used_bytes + reserve_bytes <= limit_bytes
+        let step_bytes = limit_bytes / STEP_DIVISOR;
+        let for_tenant = tenant_bytes / TENANT_RESERVE_DIVISOR;
+        let for_other_brokers = foreign_bytes.min(MAX_FOREIGN_PER_TENANT_BYTE * tenant_bytes);
+        let for_growth = step_bytes.min(MAX_STEP_PER_TENANT_BYTE * tenant_bytes) * growth as usize;
+        let for_group = step_bytes.min(MAX_STEP_PER_GROUP_BYTE * group_bytes);
+        let reserve_bytes = for_tenant + for_other_brokers + for_growth + for_group;
+
+        let fits = group_bytes <= MAX_GROUP_BYTES && used_bytes + reserve_bytes <= limit_bytes;
+        new_bytes <= old_bytes || fits
     }
 
     /// Limits the number of members.

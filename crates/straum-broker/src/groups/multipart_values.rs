@@ -33,7 +33,11 @@ pub(super) fn push_write_commands(
     let parts: Vec<_> = value.into_iter().flat_map(split_value).collect();
     let part_count = parts.len().max(1);
     let previous_count = proposed.remove(name).unwrap_or(0);
-    proposed.extend((part_count > 1).then(|| (name.to_owned(), part_count)));
+    if part_count > 1 {
+        proposed.insert(name.to_owned(), part_count);
+    }
+
+    // The previous version may have had more parts, which must be deleted.
     let stale_parts = (part_count..).take_while(|part| {
         *part < previous_count || engine.register(&part_register(name, *part)).is_some()
     });
@@ -100,7 +104,8 @@ mod tests {
     #[test]
     fn parts_that_are_still_in_flight_are_deleted() {
         let mut engine = Engine::in_memory();
-        let (mut batch, mut proposed) = Default::default();
+        let mut batch = WriteBatch::default();
+        let mut proposed = ProposedParts::new();
         for value in [Some(&vec![0; 2 * MAX_VALUE_BYTES][..]), None] {
             push_write_commands(&mut batch, &engine, &mut proposed, "a", value);
         }

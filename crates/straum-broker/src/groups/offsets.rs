@@ -11,6 +11,9 @@ use straum_engine::{
 use crate::groups::{AnyGroup, Groups};
 use crate::metadata::image::MetadataImage;
 
+/// The encoded leader epoch of an offset whose metadata is too short to have one.
+const NO_LEADER_EPOCH: [u8; 4] = (-1_i32).to_be_bytes();
+
 /// Checks the length of an offset's metadata. Like Kafka, this counts UTF-16 code units.
 ///
 /// # Errors
@@ -67,7 +70,8 @@ impl<'a> OffsetCommit<'a> {
 
 /// Decodes the leader epoch and the metadata of a committed offset.
 pub fn decode_epoch_and_metadata(committed: &CommittedOffset<'_>) -> (i32, StrBytes) {
-    let (epoch, metadata) = committed.metadata.split_first_chunk().unwrap_or((&[0xFF; 4], b""));
+    let (epoch, metadata) =
+        committed.metadata.split_first_chunk().unwrap_or((&NO_LEADER_EPOCH, b""));
     let metadata = String::from_utf8_lossy(metadata).into_owned();
     (i32::from_be_bytes(*epoch), StrBytes::from_string(metadata))
 }
@@ -88,16 +92,19 @@ pub fn expiration_commands<'a>(
     else {
         return Vec::new();
     };
+    debug_assert!(subscribed.is_sorted());
+
     let empty_since_ms = groups.empty_since_ms(group).unwrap_or(0);
     let retention_ms = image.broker_configs().offsets_retention_ms();
     let offsets =
         logs.iter().filter_map(|log| Some((&**log, engine.committed_offset(group, log)?)));
     let expired = offsets.filter(|(log, committed)| {
-        now_ms >= committed.time_ms.max(empty_since_ms).saturating_add(retention_ms)
-            && image
-                .partition_for_log(log)
-                .is_none_or(|(topic, _)| subscribed.binary_search(&topic.id).is_err())
-            && !engine.has_staged_offset(group, log)
+        let expires_at_ms = committed.time_ms.max(empty_since_ms).saturating_add(retention_ms);
+        let is_subscribed = || {
+            let partition = image.partition_for_log(log);
+            partition.is_some_and(|(topic, _)| subscribed.binary_search(&topic.id).is_ok())
+        };
+        now_ms >= expires_at_ms && !is_subscribed() && !engine.has_staged_offset(group, log)
     });
     // The timestamp protects an offset that a transaction commits before this command is applied.
     expired

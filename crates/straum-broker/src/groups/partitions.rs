@@ -27,6 +27,11 @@ impl PartitionRange {
         Some(Self { topic, start, end: start.checked_add(1)?, epoch: 0 })
     }
 
+    pub(super) fn partition_count(&self) -> usize {
+        usize::from(self.end - self.start)
+    }
+
+    /// Returns whether all partitions of this range sort before those of `other`.
     fn precedes(&self, other: &Self) -> bool {
         (self.topic.as_u128(), self.end) <= (other.topic.as_u128(), other.start)
     }
@@ -36,7 +41,17 @@ impl PartitionRange {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct PartitionSet(Box<[PartitionRange]>);
 
+/// The two parts into which [`PartitionSet::split`] divides a set.
+#[derive(Debug)]
+pub(super) struct Split {
+    /// The partitions that are also in the other set.
+    pub(super) inside: PartitionSet,
+    /// The partitions that are not in the other set.
+    pub(super) outside: PartitionSet,
+}
+
 impl PartitionSet {
+    /// Sorts ranges, and merges those that overlap, or that are adjacent and have the same epoch.
     pub(super) fn new(mut ranges: Vec<PartitionRange>) -> Self {
         ranges.sort_by_key(|range| (range.topic.as_u128(), range.start));
         ranges.dedup_by(|next, last| {
@@ -69,8 +84,8 @@ impl PartitionSet {
         self.epoch_of(partition).is_some()
     }
 
-    /// Returns the partitions that are also in `other`, and those that are not.
-    pub(super) fn split(&self, other: &Self) -> (Self, Self) {
+    /// Divides the partitions by whether they are also in `other`. They keep their epochs.
+    pub(super) fn split(&self, other: &Self) -> Split {
         let mut inside = Vec::new();
         let mut outside = Vec::new();
         let mut others = other.ranges();
@@ -86,7 +101,7 @@ impl PartitionSet {
                 outside.push(range);
             }
         }
-        (Self(inside.into()), Self(outside.into()))
+        Split { inside: Self(inside.into()), outside: Self(outside.into()) }
     }
 
     /// Visits the partitions that are also in `other`.
@@ -117,7 +132,7 @@ impl PartitionSet {
     pub(super) fn description_bytes<T>(&self, image: &MetadataImage) -> usize {
         let range_bytes = |range: &PartitionRange| {
             let name_bytes = image.topic_by_id(range.topic).map_or(0, |topic| topic.name.len());
-            let number_bytes = usize::from(range.end - range.start) * size_of::<i32>();
+            let number_bytes = range.partition_count() * size_of::<i32>();
             size_of::<T>() + allocated_bytes(name_bytes) + allocated_bytes(number_bytes)
         };
         self.0.iter().map(range_bytes).sum()
@@ -157,6 +172,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use proptest::prelude::*;
+    use straum_test_scale::scaled;
 
     use super::*;
 
@@ -168,12 +184,14 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(scaled(256)))]
+
         #[test]
         fn split_matches_intersection_and_difference(
             left in prop::collection::btree_set((0_u8..3, 0..12), 0..30),
             right in prop::collection::btree_set((0_u8..3, 0..12), 0..30),
         ) {
-            let (mut inside, outside) = to_set(&left).split(&to_set(&right));
+            let Split { mut inside, outside } = to_set(&left).split(&to_set(&right));
             prop_assert_eq!(&inside, &to_set(&(&left & &right)));
             prop_assert_eq!(&outside, &to_set(&(&left - &right)));
             inside.extend(&outside, 7);

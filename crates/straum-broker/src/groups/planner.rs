@@ -35,6 +35,24 @@ pub(super) const MEMBER_WORK: usize = 60;
 /// The work to find or to authorize a topic.
 const LOOKUP_WORK: usize = 30;
 
+/// The number of bytes of a subscription that one unit of work hashes.
+const SUBSCRIPTION_BYTES_PER_WORK: usize = 16;
+
+/// The work to continue a scan of the topics at another name.
+const SEEK_WORK: usize = 4 * LOOKUP_WORK;
+
+/// The work to parse a pattern, without its bytes.
+const PATTERN_WORK: usize = 2_000;
+
+/// The work to parse one byte of a pattern.
+const PATTERN_BYTE_WORK: usize = 30;
+
+/// The number of bytes of a pattern's NFA that one unit of work compiles.
+const NFA_BYTES_PER_WORK: usize = 2;
+
+/// The work to build one byte of the states of a pattern's DFA.
+const DFA_BYTE_WORK: usize = 2;
+
 /// A member's subscription and its previous target assignment.
 #[derive(Debug, Default)]
 pub(super) struct Subscriber {
@@ -97,37 +115,50 @@ impl AssignmentJob {
         })
     }
 
-    /// Finds the topics of each member. Members with the same subscription and permissions share
-    /// one lookup, and members with the same pattern one scan.
-    fn resolve_subscriptions(&self, budget: &mut WorkBudget) -> Result<Subscriptions, PlanError> {
+    /// Returns the indexes of the members that have the same subscription and permissions, and
+    /// therefore the same topics. Lists with the same pattern are adjacent.
+    fn group_equivalent_members(
+        &self,
+        budget: &mut WorkBudget,
+    ) -> Result<Vec<Vec<usize>>, PlanError> {
         let acls = self.image.acls();
-        // Only a large job has the time to look through all bindings.
+        // Only a large job has the time to look through all bindings. A small job assumes that some
+        // binding names a host.
         let uses_hosts = acls.are_enforced() && (budget.fits_inline() || acls.has_host_bindings());
         let mut alike = HashMap::<_, Vec<usize>>::default();
         for (index, Subscriber { client, topic_names, pattern, .. }) in
             self.members.iter().enumerate()
         {
-            budget.spend((topic_names.0.len() + pattern.len()) / 16)?;
+            let TopicNames(encoded_names) = topic_names;
+            budget.spend((encoded_names.len() + pattern.len()) / SUBSCRIPTION_BYTES_PER_WORK)?;
             let principal = acls.are_enforced().then_some(&client.principal);
             let key = (pattern, topic_names, principal, uses_hosts.then_some(&client.host));
             alike.entry(key).or_default().push(index);
         }
         let mut alike: Vec<_> = alike.into_values().collect();
         alike.sort_unstable_by_key(|members| (&self.members[members[0]].pattern, members[0]));
+        Ok(alike)
+    }
 
+    /// Finds the topics of each member. Members with the same subscription and permissions need
+    /// only one lookup, and members with the same pattern only one scan.
+    fn resolve_subscriptions(&self, budget: &mut WorkBudget) -> Result<Subscriptions, PlanError> {
         let mut subscriptions = Subscriptions::default();
         let mut topic_indexes = HashMap::<Uuid, u32>::default();
         let mut classes = HashMap::<Vec<u32>, usize>::default();
-        let mut matched = ("", Vec::new());
+        let mut last_pattern = "";
+        let mut matched = Vec::new();
         let mut subscribed_topics = 0;
-        for members in alike {
+        for members in self.group_equivalent_members(budget)? {
             let Subscriber { client, topic_names, pattern, .. } = &self.members[members[0]];
-            if **pattern != *matched.0 {
-                matched = (pattern, matching_topics(pattern, &self.image, budget)?);
+            if **pattern != *last_pattern {
+                last_pattern = pattern;
+                matched = matching_topics(pattern, &self.image, budget)?;
             }
+
             let named = topic_names.iter().map(|name| self.image.topic(name));
             let mut indexes = Vec::new();
-            for topic in named.chain(matched.1.iter().copied().map(Some)) {
+            for topic in named.chain(matched.iter().copied().map(Some)) {
                 budget.spend(LOOKUP_WORK)?;
                 let Some(topic) = topic.filter(|topic| self.is_assignable(topic, client)) else {
                     continue;
@@ -146,6 +177,8 @@ impl AssignmentJob {
             indexes.sort_unstable();
             indexes.dedup();
             indexes.shrink_to_fit();
+
+            // Different subscriptions that resolve to the same topics form one class.
             let class = *classes.entry(indexes).or_insert_with_key(|indexes| {
                 let class = subscriptions.classes.len();
                 for index in indexes {
@@ -177,8 +210,8 @@ fn matching_topics<'a>(
     image: &'a MetadataImage,
     budget: &mut WorkBudget,
 ) -> Result<Vec<&'a Topic>, PlanError> {
-    budget.spend(2_000 + 30 * pattern.len())?;
-    let nfa = match patterns::compile_nfa(pattern, 2 * budget.remaining()) {
+    budget.spend(PATTERN_WORK + PATTERN_BYTE_WORK * pattern.len())?;
+    let nfa = match patterns::compile_nfa(pattern, NFA_BYTES_PER_WORK * budget.remaining()) {
         Ok(nfa) => nfa,
         Err(PatternError::TooComplex) => return Err(TOO_MUCH_WORK),
         // Heartbeats reject such a pattern, so an earlier release has stored it. Failing here would
@@ -189,20 +222,21 @@ fn matching_topics<'a>(
             return Ok(Vec::new());
         }
     };
-    budget.spend(nfa.memory_usage() / 2)?;
+    budget.spend(nfa.memory_usage() / NFA_BYTES_PER_WORK)?;
     let transition_cost = patterns::transition_cost(&nfa);
     // The growth of the cache reflects the states that transitions visit, but not the edges.
     let edge_work = transition_cost.saturating_sub(nfa.states().len()) / 8;
     let config = DFA::config().cache_capacity(DFA_CACHE_BYTES).skip_cache_capacity_check(true);
     let dfa = DFA::builder().configure(config).build_from_nfa(nfa).map_err(|_| TOO_MUCH_WORK)?;
     let mut cache = dfa.create_cache();
+
     let mut built_bytes = 0;
     let mut topics = image.topics_from("");
     let mut matches = Vec::new();
     let mut dead_prefix = None;
     while let Some(topic) = topics.next() {
         if let Some(prefix) = dead_prefix.take().filter(|prefix| topic.name.starts_with(prefix)) {
-            budget.spend(4 * LOOKUP_WORK)?;
+            budget.spend(SEEK_WORK)?;
             topics = image.topics_from(&format!("{prefix}{}", char::MAX));
             continue;
         }
@@ -216,7 +250,7 @@ fn matching_topics<'a>(
             Verdict::DeadPrefix(length) => dead_prefix = topic.name.get(..length),
         }
         let total_bytes = cache.clear_count() * DFA_CACHE_BYTES + cache.memory_usage();
-        budget.spend(2 * total_bytes.saturating_sub(built_bytes))?;
+        budget.spend(DFA_BYTE_WORK * total_bytes.saturating_sub(built_bytes))?;
         built_bytes = built_bytes.max(total_bytes);
     }
     Ok(matches)

@@ -13,16 +13,16 @@ use kafka_protocol::protocol::StrBytes;
 use straum_engine::{Engine, RegisterVersion};
 use straum_protocol::acl::Operation;
 use straum_protocol::batch::StaticApiError;
-use straum_protocol::consumer_protocol::{MAX_TOPIC_NAMES, TopicNames};
 use straum_protocol::convert::lossless_cast;
 
-use super::member::{Member, MemberInfo, MemberState, Members};
+use super::member::{Member, MemberInfo, MemberState, Members, Upserted, subscribed_topic_names};
 use super::memory::{Allowance, Growth, allocated_bytes};
 use super::partitions::{PartitionRange, PartitionSet};
 use super::stored::{
-    GroupType, Reader, StoredGroup, StoredMember, group_register, put_partitions, to_str_bytes,
+    GroupType, Reader, RegisterChange, StoredGroup, StoredMember, group_register, put_partitions,
+    to_str_bytes,
 };
-use super::{ClientInfo, Group, copy_str};
+use super::{ClientInfo, FENCED_MEMBER_EPOCH, GROUP_TOO_LARGE, Group, UNKNOWN_MEMBER, copy_str};
 use crate::metadata::acls::Resource;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::topics::Topic;
@@ -35,14 +35,6 @@ const LEAVE_EPOCH: i32 = -1;
 
 /// The epoch of a group that has never had a member, as in Kafka.
 const INITIAL_GROUP_EPOCH: i32 = 1;
-
-const UNKNOWN_MEMBER: StaticApiError =
-    (ResponseError::UnknownMemberId, "the member is not in the group");
-
-const GROUP_TOO_LARGE: StaticApiError = (
-    ResponseError::GroupMaxSizeReached,
-    "the group has too many members, or its metadata exceeds the memory limit",
-);
 
 /// Returns the name and version of a group's register, if it is stored as a share group. Unlike
 /// the group's members, this is known at every broker. The version changes with the group epoch.
@@ -115,7 +107,8 @@ fn assign(info: &MemberInfo, image: &MetadataImage) -> PartitionSet {
 /// A share group.
 #[derive(Debug)]
 pub struct ShareGroup {
-    /// It rises when a member joins or leaves, and when a subscription or an assignment changes.
+    /// The group epoch. It rises when a member joins or leaves, and when a subscription or an
+    /// assignment changes.
     epoch: i32,
     members: Members<ShareState>,
 }
@@ -142,15 +135,17 @@ impl ShareGroup {
         &mut self,
         request: &ShareGroupHeartbeatRequest,
         client: ClientInfo,
-        (image, allowance): (&MetadataImage, Allowance),
+        image: &MetadataImage,
+        allowance: Allowance,
         now_ms: u64,
     ) -> Result<ShareGroupHeartbeatResponse, StaticApiError> {
         let id = &request.member_id;
         let response = ShareGroupHeartbeatResponse::default().with_member_id(Some(id.clone()));
-        // With a subscription that another client has chosen, a member could be made to consume
-        // a secret topic into the dead-letter topic.
+        // If another client could replace a member's subscription, it could make that member
+        // consume a topic that the client may not read, and so copy it into the dead-letter topic.
         let owner = self.members.get(id).map(|member| member.info().client.identity());
-        if request.member_epoch != JOIN_EPOCH && owner.is_some_and(|it| it != client.identity()) {
+        let has_other_owner = owner.is_some_and(|owner| owner != client.identity());
+        if request.member_epoch != JOIN_EPOCH && has_other_owner {
             let reason = "another principal or host has joined with this member id";
             return Err((ResponseError::FencedMemberEpoch, reason));
         }
@@ -159,6 +154,7 @@ impl ShareGroup {
             return has_left.then(|| response.with_member_epoch(LEAVE_EPOCH)).ok_or(UNKNOWN_MEMBER);
         }
         self.check_epoch(id, request.member_epoch)?;
+
         let settings = image.group_settings(&request.group_id).share;
         match self.updated_info(request, client, settings.session_timeout_ms)? {
             Some(info) => {
@@ -169,6 +165,7 @@ impl ShareGroup {
         }
         let member = self.members.get_mut(id).ok_or(UNKNOWN_MEMBER)?;
         member.last_seen_ms = now_ms;
+
         // A member sends its subscription again after a failure, when it may have lost a response.
         let needs_assignment =
             request.member_epoch != member.state.epoch || request.subscribed_topic_names.is_some();
@@ -185,7 +182,7 @@ impl ShareGroup {
             .with_assignment(assignment))
     }
 
-    /// Accepts a member's previous epoch too: the response with the new one may have been lost.
+    /// Accepts a member's previous epoch too: the response with the new epoch may have been lost.
     fn check_epoch(&self, id: &StrBytes, epoch: i32) -> Result<(), StaticApiError> {
         if epoch == JOIN_EPOCH {
             return Ok(());
@@ -194,9 +191,7 @@ impl ShareGroup {
         if epoch == state.epoch || epoch == state.previous_epoch {
             return Ok(());
         }
-        let reason =
-            "the member epoch is fenced; the member must abandon all its partitions and rejoin";
-        Err((ResponseError::FencedMemberEpoch, reason))
+        Err(FENCED_MEMBER_EPOCH)
     }
 
     /// Returns a member's info after a heartbeat, or `None` if it is unchanged. Fields that the
@@ -215,11 +210,7 @@ impl ShareGroup {
             info.rack_id = Some(copy_str(rack_id));
         }
         if let Some(names) = &request.subscribed_topic_names {
-            let names = Some(names).filter(|names| names.len() <= MAX_TOPIC_NAMES);
-            let reason = "the subscription has too many topic names, or they are too long";
-            info.topic_names = names
-                .and_then(|names| TopicNames::new(names))
-                .ok_or((ResponseError::GroupMaxSizeReached, reason))?;
+            info.topic_names = subscribed_topic_names(names)?;
             info.client = client;
         }
         Ok((previous != Some(&info)).then_some(info))
@@ -239,7 +230,8 @@ impl ShareGroup {
         if !allowance.admits(old_bytes, assignment_bytes(&assigned), Growth::ExistingMember) {
             return Err(GROUP_TOO_LARGE);
         }
-        let (member, previous) = self.members.upsert(info, now_ms);
+
+        let Upserted { member, previous } = self.members.upsert(info, now_ms);
         member.state.topics_version = Some(image.topics_version());
         let is_resubscribed = previous.is_none_or(|old| !old.has_same_subscription(member.info()));
         if is_resubscribed || assigned != member.state.assigned {
@@ -252,7 +244,8 @@ impl ShareGroup {
     /// the member keeps what it has until a later heartbeat.
     fn refresh_assignment(&mut self, id: &StrBytes, image: &MetadataImage, allowance: Allowance) {
         let version = Some(image.topics_version());
-        let member = self.members.get_mut(id).filter(|it| it.state.topics_version != version);
+        let member =
+            self.members.get_mut(id).filter(|member| member.state.topics_version != version);
         let Some(member) = member else { return };
         let assigned = assign(member.info(), image);
         let old_bytes = member.state.memory_bytes();
@@ -337,7 +330,7 @@ impl Group for ShareGroup {
         StoredGroup { group_type: GroupType::Share, generation: self.epoch, ..Default::default() }
     }
 
-    fn take_unsaved(&mut self) -> Vec<(String, Option<Vec<u8>>)> {
+    fn take_unsaved(&mut self) -> Vec<RegisterChange> {
         self.members.take_unsaved()
     }
 }
@@ -386,7 +379,8 @@ impl ShareGroupSnapshot {
                     .with_topic_name(TopicName(to_str_bytes(name)))
                     .with_partitions(numbers)
             });
-            topics.retain(|topic| !topic.topic_name.is_empty()); // Deleted since the last heartbeat.
+            // A topic without a name was deleted since the last heartbeat.
+            topics.retain(|topic| !topic.topic_name.is_empty());
             described::Member::default()
                 .with_member_id(info.id)
                 .with_rack_id(info.rack_id)

@@ -36,6 +36,15 @@ pub(super) const ASSIGNMENT_SUFFIX: &str = "/a";
 /// The new values of registers, by name. `None` removes the register.
 pub type RegisterChanges = BTreeMap<String, Option<Vec<u8>>>;
 
+/// A change of a group's register, or of a register of one of its members.
+#[derive(Debug)]
+pub struct RegisterChange {
+    /// What follows the name of the group's register. It is empty for that register itself.
+    pub(super) suffix: String,
+    /// The new value. `None` removes the register.
+    pub(super) value: Option<Vec<u8>>,
+}
+
 /// Returns the name of a group's register. The hash is cryptographic, since a collision would let
 /// one tenant overwrite another's group.
 pub(super) fn group_register(id: &str) -> String {
@@ -55,7 +64,7 @@ pub(super) enum GroupType {
 impl GroupType {
     pub(super) fn decode(reader: &mut Reader<'_>) -> Option<Self> {
         let code = reader.0.try_get_u8().ok()?;
-        [Self::Classic, Self::Consumer, Self::Share].into_iter().find(|it| *it as u8 == code)
+        [Self::Classic, Self::Consumer, Self::Share].into_iter().find(|known| *known as u8 == code)
     }
 }
 
@@ -75,6 +84,15 @@ pub struct StoredGroup {
     pub(super) leader: StrBytes,
 }
 
+/// The contents of a group's register.
+#[derive(Debug)]
+pub(super) struct DecodedGroup {
+    pub(super) stored: StoredGroup,
+    pub(super) id: StrBytes,
+    /// Who is charged for the group's memory.
+    pub(super) tenant: StrBytes,
+}
+
 impl StoredGroup {
     pub(super) fn encode(&self, id: &str, tenant: &str) -> Vec<u8> {
         let mut out = vec![self.group_type as u8, self.is_stable.into()];
@@ -86,10 +104,9 @@ impl StoredGroup {
         out
     }
 
-    /// Returns the group, its id and its tenant.
-    pub(super) fn decode(value: &[u8]) -> Option<(Self, StrBytes, StrBytes)> {
+    pub(super) fn decode(value: &[u8]) -> Option<DecodedGroup> {
         let mut reader = Reader(value);
-        let group = Self {
+        let stored = Self {
             group_type: GroupType::decode(&mut reader)?,
             is_stable: reader.flag()?,
             generation: reader.i32()?,
@@ -98,7 +115,7 @@ impl StoredGroup {
             protocol: reader.string()?,
             leader: reader.string()?,
         };
-        Some((group, reader.string()?, reader.string()?))
+        Some(DecodedGroup { stored, id: reader.string()?, tenant: reader.string()? })
     }
 }
 
@@ -157,7 +174,7 @@ impl Reader<'_> {
         StrBytes::from_utf8(self.bytes()?).ok()
     }
 
-    #[expect(clippy::option_option, reason = "the outer one reports a malformed value")]
+    #[expect(clippy::option_option, reason = "the outer `None` reports a malformed value")]
     pub(super) fn optional(&mut self) -> Option<Option<StrBytes>> {
         Some(self.flag()?.then_some(self.string()?))
     }

@@ -18,8 +18,8 @@ use super::lag::Assignments;
 use super::memory::{Allowance, GroupMemory, allocated_bytes};
 use super::planner::{AssignmentJob, AssignmentOutcome};
 use super::stored::{
-    ASSIGNMENT_SUFFIX, REGISTER_BYTES, RegisterChanges, StoredGroup, StoredMember, group_register,
-    to_str_bytes,
+    ASSIGNMENT_SUFFIX, DecodedGroup, REGISTER_BYTES, RegisterChange, RegisterChanges, StoredGroup,
+    StoredMember, group_register, to_str_bytes,
 };
 use super::work::WORK_PER_MS;
 use super::{AnyGroup, copy_str};
@@ -33,9 +33,23 @@ const TICK_WORK: usize = 2 * WORK_PER_MS;
 /// The work to read, write or drop a register, without its bytes.
 const REGISTER_WORK: usize = 200;
 
-/// The memory of a group without its members and strings, in bytes. It has an entry in two maps,
-/// whose nodes may be half empty.
-const GROUP_BYTES: usize = size_of::<TrackedGroup>() + REGISTER_BYTES + 200;
+/// The number of bytes of a group that one unit of work restores.
+const RESTORED_BYTES_PER_WORK: usize = 16;
+
+/// The number of bytes of a group id that one unit of a tick's work hashes and compares.
+const ID_BYTES_PER_WORK: usize = 4;
+
+/// The work to check a member's deadlines.
+const MEMBER_TICK_WORK: usize = 10;
+
+/// The memory of a group's entries in two maps, whose nodes may be half empty, in bytes.
+const MAP_ENTRIES_BYTES: usize = 200;
+
+/// The memory of a group without its members and strings, in bytes.
+const GROUP_BYTES: usize = size_of::<TrackedGroup>() + REGISTER_BYTES + MAP_ENTRIES_BYTES;
+
+/// How long a group's tick is postponed while its shard is being restored, in milliseconds.
+const POSTPONEMENT_MS: u64 = 100;
 
 /// How long an empty group keeps its last assignments, in milliseconds. An alert has time to fire.
 const LAST_ASSIGNMENTS_RETENTION_MS: u64 = 60 * 60 * 1_000;
@@ -51,12 +65,12 @@ struct LastAssignments {
 
 impl LastAssignments {
     fn of(group: &AnyGroup) -> Option<Box<Self>> {
-        let assignments = Some(Assignments::of(group)).filter(|it| !it.is_empty())?;
+        let assignments = Some(Assignments::of(group)).filter(|current| !current.is_empty())?;
         let memory_bytes = allocated_bytes(size_of::<Self>()) + assignments.memory_bytes();
         Some(Box::new(Self { assignments, member_count: group.member_count(), memory_bytes }))
     }
 
-    /// Returns whether no member is missing, or the remaining ones have completed a rebalance.
+    /// Returns whether no member is missing, or the remaining members have completed a rebalance.
     fn are_superseded(&self, group: &AnyGroup) -> bool {
         group.member_count() >= self.member_count
             || group.has_members() && group.is_empty_or_stable()
@@ -79,11 +93,11 @@ struct TrackedGroup {
     stored: Option<StoredGroup>,
     /// The time of the next tick. It is never later than the group's next deadline.
     deadline_ms: u64,
-    /// Its turn in the queue of the background assignor.
+    /// The group's turn in the queue of the background assignor.
     turn: Option<u64>,
     /// When the group became empty, in milliseconds since the Unix epoch.
     empty_since_ms: Option<u64>,
-    /// They are not stored.
+    /// These assignments are kept only in memory, and are lost when the shard is unloaded.
     last_assignments: Option<Box<LastAssignments>>,
     is_rebalancing: bool,
     /// The generation or epoch after the previous change.
@@ -93,11 +107,20 @@ struct TrackedGroup {
 impl TrackedGroup {
     fn measure_bytes(&self) -> usize {
         let StoredGroup { protocol_type, protocol, leader, .. } = self.group.to_stored();
-        let stored =
-            [&*self.id, &protocol_type].map(|text| allocated_bytes(text.len()) + text.len());
-        let shared = self.tenant.len() + protocol.len() + leader.len();
-        let last = self.last_assignments.as_ref().map_or(0, |last| last.memory_bytes);
-        GROUP_BYTES + stored.iter().sum::<usize>() + shared + last + self.group.memory_bytes()
+        // These strings have an allocation of their own, and a copy in the register.
+        let owned_bytes: usize = [&*self.id, &protocol_type]
+            .iter()
+            .map(|text| allocated_bytes(text.len()) + text.len())
+            .sum();
+        // These strings refer to a member's allocations, so only their copy in the register counts.
+        let borrowed_bytes = self.tenant.len() + protocol.len() + leader.len();
+        let last_bytes = self.last_assignments.as_ref().map_or(0, |last| last.memory_bytes);
+        GROUP_BYTES + owned_bytes + borrowed_bytes + last_bytes + self.group.memory_bytes()
+    }
+
+    /// Returns the group's key in [`Groups::deadlines`].
+    fn deadline(&self) -> Deadline {
+        Deadline { at_ms: self.deadline_ms, serial: self.serial }
     }
 
     /// Updates `register_bytes`, and a `total` that includes it.
@@ -114,25 +137,45 @@ impl TrackedGroup {
         let mut changes = self.group.take_unsaved();
         let exists = self.stored.is_some() || stored.generation > 0 || self.group.has_members();
         if exists && self.stored.as_ref() != Some(&stored) {
-            changes.push((String::new(), Some(stored.encode(&self.id, &self.tenant))));
+            let value = Some(stored.encode(&self.id, &self.tenant));
+            changes.push(RegisterChange { suffix: String::new(), value });
             self.stored = Some(stored);
         }
         record_changes(&self.id, changes, shard, unsaved);
     }
 }
 
-/// Records changes whose names are relative to a group's register.
+/// Adds the changes of a group's registers to `unsaved`, under their full names.
 fn record_changes(
     id: &str,
-    changes: Vec<(String, Option<Vec<u8>>)>,
+    changes: Vec<RegisterChange>,
     shard: Shard,
     unsaved: &mut BTreeMap<Shard, RegisterChanges>,
 ) {
     if !changes.is_empty() {
         let register = group_register(id);
-        let changes = changes.into_iter().map(|(name, value)| (register.clone() + &name, value));
-        unsaved.entry(shard).or_default().extend(changes);
+        let unsaved = unsaved.entry(shard).or_default();
+        for RegisterChange { suffix, value } in changes {
+            unsaved.insert(register.clone() + &suffix, value);
+        }
     }
+}
+
+/// When a group needs a tick. Deadlines sort by time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Deadline {
+    /// In milliseconds of the monotonic clock.
+    at_ms: u64,
+    /// The group's [serial](TrackedGroup::serial).
+    serial: u64,
+}
+
+/// A group's position in the queue of the background assignor. Positions sort by turn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct QueuePosition {
+    turn: u64,
+    /// The group's [serial](TrackedGroup::serial).
+    serial: u64,
 }
 
 type GroupsById = BTreeMap<GroupId, Box<TrackedGroup>>;
@@ -153,10 +196,10 @@ pub struct Groups {
     unloaded: Vec<GroupsById>,
     memory: GroupMemory,
     register_bytes: usize,
-    /// The groups that need a tick, by time and serial.
-    deadlines: BTreeMap<(u64, u64), GroupId>,
-    /// The groups that wait for the background assignor, by turn and serial.
-    queue: BTreeMap<(u64, u64), GroupId>,
+    /// The groups that need a tick.
+    deadlines: BTreeMap<Deadline, GroupId>,
+    /// The groups that wait for the background assignor.
+    queue: BTreeMap<QueuePosition, GroupId>,
     current_turn: u64,
     /// The group whose job the background assignor runs.
     assigning: Option<GroupId>,
@@ -200,7 +243,10 @@ impl Groups {
     ) -> Result<usize, UnreadableRegister> {
         let Some((register, value)) = registers.next() else { return Ok(0) };
         let unreadable = || UnreadableRegister::new(register, &"the group is malformed");
-        let (stored, id, tenant) = StoredGroup::decode(&value).ok_or_else(unreadable)?;
+        let DecodedGroup { stored, id, tenant } =
+            StoredGroup::decode(&value).ok_or_else(unreadable)?;
+
+        // The registers of the members follow, each with its assignment's register if it has one.
         let mut values = Vec::new();
         while let Some((name, value)) = registers.next_if(|(name, _)| name.starts_with(register)) {
             values.push((&name[register.len()..], value));
@@ -215,7 +261,9 @@ impl Groups {
             members.push(StoredMember { serial: serial.ok_or_else(unreadable)?, info, assignment });
         }
         let group = AnyGroup::restore(&stored, &members, now.elapsed_ms).ok_or_else(unreadable)?;
-        let (id, shard) = (GroupId(id.clone()), Shard::for_id(&id));
+
+        let shard = Shard::for_id(&id);
+        let id = GroupId(id);
         self.shards[shard.index()].is_restoring = true;
         let tracked = self.insert(id.clone(), group, tenant);
         tracked.empty_since_ms = stored.empty_since_ms;
@@ -225,7 +273,7 @@ impl Groups {
         tracked.measure_registers(&mut register_bytes);
         self.register_bytes += register_bytes;
         self.update_bookkeeping(shard, &id, now);
-        Ok((1 + values.len()) * REGISTER_WORK + bytes / 16)
+        Ok((1 + values.len()) * REGISTER_WORK + bytes / RESTORED_BYTES_PER_WORK)
     }
 
     /// Marks a shard's groups as completely restored.
@@ -248,8 +296,8 @@ impl Groups {
         self.register_bytes
     }
 
-    /// Notes the memory of the registers of all groups in the cluster, in bytes. Those that are not
-    /// loaded here leave less for the others.
+    /// Notes the memory of the registers of all groups in the cluster, in bytes. The groups that
+    /// are not loaded here leave less memory for the groups that are.
     pub fn set_total_register_bytes(&mut self, bytes: usize) {
         self.memory.foreign_bytes = bytes.saturating_sub(self.register_bytes);
     }
@@ -292,6 +340,7 @@ impl Groups {
         let Some(tracked) = self.shards[shard.index()].by_id.get_mut(id) else {
             unreachable!("the group exists")
         };
+
         let was_empty = !tracked.group.has_members();
         let payer = if was_empty { &tenant } else { &tracked.tenant };
         let outcome =
@@ -338,21 +387,26 @@ impl Groups {
         let memory_bytes = tracked.measure_bytes();
         let old_bytes = mem::replace(&mut tracked.memory_bytes, memory_bytes);
         self.memory.recharge(&tracked.tenant, old_bytes, memory_bytes);
+
+        // A deadline that has become later keeps its early tick, so a heartbeat changes no map.
         let deadline_ms = tracked.group.next_deadline_ms();
         if deadline_ms < tracked.deadline_ms {
-            self.deadlines.remove(&(tracked.deadline_ms, tracked.serial));
-            self.deadlines.insert((deadline_ms, tracked.serial), tracked.id.clone());
+            self.deadlines.remove(&tracked.deadline());
             tracked.deadline_ms = deadline_ms;
+            self.deadlines.insert(tracked.deadline(), tracked.id.clone());
         }
+
         if tracked.turn.is_none()
             && matches!(&tracked.group, AnyGroup::Consumer(group) if group.is_queued())
         {
             let turn = self.memory.next_turn(&tracked.tenant, self.current_turn);
-            self.queue.insert((turn, tracked.serial), tracked.id.clone());
+            self.queue.insert(QueuePosition { turn, serial: tracked.serial }, tracked.id.clone());
             tracked.turn = Some(turn);
         }
+
         let empty_since_ms = tracked.empty_since_ms.unwrap_or(now.time_ms);
         tracked.empty_since_ms = (!tracked.group.has_members()).then_some(empty_since_ms);
+
         groups.rebalancing_groups -= usize::from(tracked.is_rebalancing);
         tracked.is_rebalancing = !tracked.group.is_empty_or_stable();
         groups.rebalancing_groups += usize::from(tracked.is_rebalancing);
@@ -367,21 +421,34 @@ impl Groups {
     fn release(&mut self, tracked: &TrackedGroup) {
         self.memory.recharge(&tracked.tenant, tracked.memory_bytes, 0);
         self.register_bytes -= tracked.register_bytes;
-        self.deadlines.remove(&(tracked.deadline_ms, tracked.serial));
+        self.deadlines.remove(&tracked.deadline());
         if let Some(turn) = tracked.turn {
-            self.queue.remove(&(turn, tracked.serial));
+            self.queue.remove(&QueuePosition { turn, serial: tracked.serial });
         }
     }
 
     /// Returns the time of the next tick, in milliseconds of the monotonic clock.
     pub fn next_deadline_ms(&self) -> Option<u64> {
-        let first = self.deadlines.first_key_value().map(|((deadline_ms, _), _)| *deadline_ms);
+        let first = self.deadlines.first_key_value().map(|(deadline, _)| deadline.at_ms);
         if self.unloaded.is_empty() { first } else { Some(0) }
     }
 
     /// Completes rebalances that are due, and removes members whose sessions have expired. If that
     /// takes more than a few milliseconds, the rest remains due.
     pub fn tick(&mut self, image: &MetadataImage, now: Now) {
+        let mut work = self.drop_unloaded_groups();
+        while work < TICK_WORK
+            && let Some(first) = self.deadlines.first_entry()
+            && first.key().at_ms <= now.elapsed_ms
+        {
+            let (Deadline { serial, .. }, id) = first.remove_entry();
+            work += REGISTER_WORK + id.len() / ID_BYTES_PER_WORK;
+            work += self.tick_group(&id, serial, image, now);
+        }
+    }
+
+    /// Drops as many groups of unloaded shards as fit in a tick. Returns the work done.
+    fn drop_unloaded_groups(&mut self) -> usize {
         let mut work = 0;
         while work < TICK_WORK
             && let Some(groups) = self.unloaded.last_mut()
@@ -394,39 +461,37 @@ impl Groups {
                 None => _ = self.unloaded.pop(),
             }
         }
-        while work < TICK_WORK
-            && let Some(first) = self.deadlines.first_entry()
-            && first.key().0 <= now.elapsed_ms
-        {
-            let ((_, serial), id) = first.remove_entry();
-            work += REGISTER_WORK + id.len() / 4;
-            let shard = Shard::for_id(&id);
-            let Some(tracked) = self.tracked_mut(&id, serial) else { continue };
-            tracked.deadline_ms = u64::MAX;
-            if self.shards[shard.index()].is_restoring {
-                self.postpone(&id, serial, now);
-                continue;
-            }
-            let changes = |groups: &Self| groups.unsaved.get(&shard).map_or(0, BTreeMap::len);
-            let previous_changes = changes(self);
-            self.prepare_departures(&id);
-            self.update(&id, now, |group, allowance| {
-                work += 10 * group.member_count();
-                match group {
-                    AnyGroup::Classic(group) => group.tick(now.elapsed_ms),
-                    AnyGroup::Consumer(group) => {
-                        work += group.tick(image, allowance, now.elapsed_ms);
-                    }
-                    AnyGroup::Share(group) => group.tick(now.elapsed_ms),
-                }
-                group.downgrade_if_all_classic(image, allowance, now.elapsed_ms);
-            });
-            work += REGISTER_WORK * (changes(self) - previous_changes);
-        }
+        work
     }
 
-    /// Notes a group's assignments before an update that may remove members, unless earlier ones
-    /// are still noted or memory is scarce.
+    /// Runs the tick of a group that has been taken from `deadlines`. Returns the work done.
+    fn tick_group(&mut self, id: &GroupId, serial: u64, image: &MetadataImage, now: Now) -> usize {
+        let shard = Shard::for_id(id);
+        let Some(tracked) = self.tracked_mut(id, serial) else { return 0 };
+        tracked.deadline_ms = u64::MAX;
+        if self.shards[shard.index()].is_restoring {
+            self.postpone(id, serial, now);
+            return 0;
+        }
+
+        let changes = |groups: &Self| groups.unsaved.get(&shard).map_or(0, BTreeMap::len);
+        let previous_changes = changes(self);
+        let mut work = 0;
+        self.prepare_departures(id);
+        self.update(id, now, |group, allowance| {
+            work += MEMBER_TICK_WORK * group.member_count();
+            match group {
+                AnyGroup::Classic(group) => group.tick(now.elapsed_ms),
+                AnyGroup::Consumer(group) => work += group.tick(image, allowance, now.elapsed_ms),
+                AnyGroup::Share(group) => group.tick(now.elapsed_ms),
+            }
+            group.downgrade_if_all_classic(image, allowance, now.elapsed_ms);
+        });
+        work + REGISTER_WORK * (changes(self) - previous_changes)
+    }
+
+    /// Notes a group's assignments before an update that may remove members, unless earlier
+    /// assignments are still noted or memory is scarce.
     pub(super) fn prepare_departures(&mut self, id: &GroupId) {
         let groups = &mut self.shards[Shard::for_id(id).index()];
         if !groups.is_restoring
@@ -472,8 +537,8 @@ impl Groups {
 
     /// Moves a group's tick to a time when its shard may be completely restored.
     fn postpone(&mut self, id: &GroupId, serial: u64, now: Now) {
-        let deadline_ms = now.elapsed_ms + 100;
-        self.deadlines.insert((deadline_ms, serial), id.clone());
+        let deadline_ms = now.elapsed_ms + POSTPONEMENT_MS;
+        self.deadlines.insert(Deadline { at_ms: deadline_ms, serial }, id.clone());
         if let Some(tracked) = self.tracked_mut(id, serial) {
             tracked.deadline_ms = deadline_ms;
         }
@@ -493,7 +558,7 @@ impl Groups {
     /// Returns the next job for the background assignor. Its outcome must be passed to
     /// [`finish_job`](Self::finish_job) before the next call.
     pub fn start_job(&mut self, image: &MetadataImage) -> Option<AssignmentJob> {
-        let ((turn, serial), id) = self.queue.pop_first()?;
+        let (QueuePosition { turn, serial }, id) = self.queue.pop_first()?;
         self.current_turn = turn;
         self.assigning = Some(id.clone());
         let tracked = self.tracked_mut(&id, serial)?;
@@ -544,9 +609,13 @@ impl Groups {
         let shards = self.shards.iter().filter(|groups| !groups.is_restoring);
         let mut shards: Vec<_> =
             shards.map(|groups| groups.by_id.range::<GroupId, _>(range).peekable()).collect();
-        let heads = shards.iter_mut().enumerate();
-        let mut heads: BinaryHeap<_> =
-            heads.filter_map(|(index, groups)| Some(Reverse((groups.peek()?.0, index)))).collect();
+
+        // The shards are merged through a heap that has the next id of each, with its index.
+        let heads = shards.iter_mut().enumerate().filter_map(|(index, groups)| {
+            let (next, _) = groups.peek()?;
+            Some(Reverse((*next, index)))
+        });
+        let mut heads: BinaryHeap<_> = heads.collect();
         std::iter::from_fn(move || {
             let Reverse((_, index)) = heads.pop()?;
             let (id, tracked) = shards[index].next()?;
@@ -580,7 +649,9 @@ impl Groups {
     /// pending `JoinGroup` and `SyncGroup` responses.
     pub fn unload_shard(&mut self, shard: Shard) {
         let ShardGroups { by_id, .. } = mem::take(&mut self.shards[shard.index()]);
-        self.unloaded.extend(Some(by_id).filter(|groups| !groups.is_empty()));
+        if !by_id.is_empty() {
+            self.unloaded.push(by_id);
+        }
         self.unsaved.remove(&shard);
     }
 
@@ -593,7 +664,9 @@ impl Groups {
             self.shards[shard.index()].rebalancing_groups -= usize::from(tracked.is_rebalancing);
             self.release(&tracked);
             let mut changes = tracked.group.take_unsaved();
-            changes.extend(tracked.stored.is_some().then(|| (String::new(), None)));
+            if tracked.stored.is_some() {
+                changes.push(RegisterChange { suffix: String::new(), value: None });
+            }
             record_changes(id, changes, shard, &mut self.unsaved);
         }
     }

@@ -11,7 +11,7 @@ use crate::groups::member::{Member, MemberInfo, MemberState};
 use crate::groups::memory::allocated_bytes;
 
 /// The maximum size of the partition lists that are compared when a static member returns, in
-/// bytes. With larger ones, the group rebalances.
+/// bytes. With larger lists, the group rebalances.
 const MAX_COMPARED_BYTES: usize = 64 * 1024;
 
 /// The memory that is set aside for a member's assignment when it joins, in bytes. A small
@@ -23,7 +23,7 @@ pub(in crate::groups) type ClassicMember = Member<ClassicState>;
 /// The state of a member of a classic group. Times are in milliseconds of the monotonic clock.
 #[derive(Debug, Default)]
 pub(in crate::groups) struct ClassicState {
-    /// The leader's latest assignment. During a rebalance, it is that of an earlier generation.
+    /// The latest assignment from the leader. During a rebalance, an earlier generation made it.
     pub(super) assignment: Bytes,
     /// The deadline for `SyncGroup` after the member has joined.
     pub(super) sync_deadline_ms: Option<u64>,

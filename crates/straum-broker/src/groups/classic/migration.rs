@@ -20,10 +20,15 @@ const MAX_UPGRADED_SUBSCRIPTION_BYTES: usize = 2 * 1024 * 1024;
 /// partitions, or 10,000 topics.
 pub(in crate::groups) const MAX_RESOLVED_BYTES: usize = 256 * 1024;
 
+/// Why a group whose assignments carry user data cannot be upgraded: the broker can only assign
+/// partitions. The wording is Kafka's.
+const CUSTOM_ASSIGNOR_REASON: &str = "an unsupported custom assignor is in use. Please refer to \
+    the documentation or switch to a default assignor before re-attempting the upgrade.";
+
 impl ClassicGroup {
     /// Creates the classic group that replaces a consumer group. Its members must rejoin, and the
-    /// next generation is greater than `group_epoch`. Until then, each has the partitions that
-    /// `assignment` encodes, which another upgrade must not give to others.
+    /// next generation is greater than `group_epoch`. Until then, each member has the partitions
+    /// that `assignment` encodes, so that another upgrade does not give them to other members.
     pub(in crate::groups) fn from_consumer_group<S: MemberState>(
         generation: i32,
         group_epoch: i32,
@@ -47,8 +52,8 @@ impl ClassicGroup {
     }
 
     /// Cancels the rebalance after the downgrade of a stable group, if all members prefer the same
-    /// protocol. The static member `id`, which has just joined, becomes the leader, so that a client
-    /// watches for new partitions. Returns its `JoinGroup` response.
+    /// protocol. The static member `id`, which has just joined, becomes the leader, so that a
+    /// client watches for new partitions. Returns that member's `JoinGroup` response.
     pub(in crate::groups) fn skip_rebalance(
         &mut self,
         id: &StrBytes,
@@ -66,8 +71,8 @@ impl ClassicGroup {
         Some(self.rejoin_response(id, StrBytes::default(), version))
     }
 
-    /// Returns the members for an upgrade to a consumer group. `state` builds each one's state from
-    /// the partitions that it may consume now.
+    /// Returns the members for an upgrade to a consumer group. `state` builds each member's state
+    /// from the partitions that the member may consume now.
     ///
     /// # Errors
     /// Fails if the members are not consumers, their assignments carry user data, or there is too
@@ -85,8 +90,7 @@ impl ClassicGroup {
             let subscription = read_subscription(&member.info().protocols.first()?.metadata)?;
             let (assigned, user_data) = read_assignment(&member.state.assignment);
             if is_consumer && !user_data.is_empty() {
-                // The broker can only assign partitions. The wording is Kafka's.
-                reason = "an unsupported custom assignor is in use. Please refer to the documentation or switch to a default assignor before re-attempting the upgrade.";
+                reason = CUSTOM_ASSIGNOR_REASON;
                 return None;
             }
             let is_completing = self.state == ClassicGroupState::CompletingRebalance;

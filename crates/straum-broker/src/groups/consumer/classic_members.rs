@@ -9,7 +9,7 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use straum_protocol::batch::StaticApiError;
-use straum_protocol::consumer_protocol::{NamedPartitions, read_subscription};
+use straum_protocol::consumer_protocol::{NamedPartitions, Subscription, read_subscription};
 
 use super::ConsumerGroup;
 use super::member::{ConsumerMember, ConsumerState, SubscriptionStatus};
@@ -21,6 +21,10 @@ use crate::groups::member::MemberInfo;
 use crate::groups::memory::Allowance;
 use crate::groups::partitions::PartitionSet;
 use crate::metadata::image::MetadataImage;
+
+/// The size of a topic in an encoded assignment, without its name and its partition numbers: the
+/// lengths of both.
+const ENCODED_TOPIC_BYTES: usize = size_of::<i16>() + size_of::<i32>();
 
 impl ConsumerMember {
     fn encode_assignment(&self, partitions: &PartitionSet, image: &MetadataImage) -> Bytes {
@@ -58,13 +62,16 @@ impl ConsumerGroup {
         }
         let states = self.members.iter().map(|member| &member.state);
         let owned = states.flat_map(|state| [&state.assigned, &state.pending_revocation]);
-        owned.flat_map(PartitionSet::ranges).try_fold(
-            MAX_RESOLVED_BYTES,
-            |left_bytes, range| {
-                let name_bytes = image.topic_by_id(range.topic).map_or(0, |topic| topic.name.len());
-                left_bytes.checked_sub(6 + name_bytes + 4 * usize::from(range.end - range.start))
-            },
-        )?;
+        let mut encoded_bytes = 0;
+        for range in owned.flat_map(PartitionSet::ranges) {
+            let name_bytes = image.topic_by_id(range.topic).map_or(0, |topic| topic.name.len());
+            let number_bytes = range.partition_count() * size_of::<i32>();
+            encoded_bytes += ENCODED_TOPIC_BYTES + name_bytes + number_bytes;
+            if encoded_bytes > MAX_RESOLVED_BYTES {
+                return None;
+            }
+        }
+
         let assignment = |member: &ConsumerMember| {
             let mut owned = member.state.assigned.clone();
             owned.extend(&member.state.pending_revocation, 0);
@@ -80,44 +87,47 @@ impl ConsumerGroup {
         ))
     }
 
-    /// Handles `JoinGroup`. If the request has no member id, `info` has a new one.
+    /// Handles `JoinGroup`. If the request has no member id, `info` has a newly generated id.
     pub(in crate::groups) fn join_classic(
         &mut self,
         request: &JoinGroupRequest,
         version: i16,
         mut info: MemberInfo,
-        (image, allowance): (&MetadataImage, Allowance),
+        image: &MetadataImage,
+        allowance: Allowance,
         now_ms: u64,
     ) -> Result<JoinGroupResponse, ResponseError> {
-        let consumer = request.protocols.first().filter(|_| self.has_common_protocol(request));
-        let parsed = consumer
-            .and_then(|protocol| Some((protocol, read_subscription(&protocol.metadata)?.owned)));
-        let Some((protocol, owned)) = parsed else {
+        let protocol = request.protocols.first().filter(|_| self.has_common_protocol(request));
+        let subscription = protocol.and_then(|protocol| read_subscription(&protocol.metadata));
+        let (Some(protocol), Some(Subscription { owned, .. })) = (protocol, subscription) else {
             let error = ResponseError::InconsistentGroupProtocol.code();
             return Ok(JoinGroupResponse::default().with_error_code(error));
         };
         if owned.encoded_bytes() > MAX_RESOLVED_BYTES {
             return Err(ResponseError::GroupMaxSizeReached);
         }
+
         let id = info.id.clone();
         let is_dynamic = request.group_instance_id.is_none();
         if request.member_id.is_empty() && is_dynamic && version >= MEMBER_ID_REQUIRED_VERSION {
             let error = ResponseError::MemberIdRequired.code();
             return Ok(JoinGroupResponse::default().with_error_code(error).with_member_id(id));
         }
-        // As in Kafka, issued ids are not remembered: a dynamic member may join with any.
+        // As in Kafka, issued ids are not remembered: a dynamic member may join with any id.
         let is_joining =
             request.member_id.is_empty() || is_dynamic && self.members.get(&id).is_none();
         if !is_joining {
             let member = self.classic_member(&id, request.group_instance_id.as_ref())?;
             info.instance_id.clone_from(&member.info().instance_id);
         }
+
         let allowance = self.members.admit(&info, allowance)?;
         self.upsert_member(info, is_joining, now_ms);
         self.update_target(image, allowance, now_ms);
         let may_own =
-            |lost: &PartitionSet| !lost.split(&resolve_partitions(owned, image)).0.is_empty();
+            |lost: &PartitionSet| !lost.split(&resolve_partitions(owned, image)).inside.is_empty();
         self.reconcile(&id, may_own, allowance, now_ms).map_err(|(error, _)| error)?;
+
         let epoch = self.members.get(&id).map_or(0, |member| member.state.epoch);
         Ok(JoinGroupResponse::default()
             .with_generation_id(epoch)
@@ -127,7 +137,7 @@ impl ConsumerGroup {
     }
 
     /// Returns whether the request is a consumer's, and all other classic members support one of
-    /// its protocols. They will need one after a downgrade.
+    /// its protocols. The members will need a common protocol after a downgrade.
     fn has_common_protocol(&self, request: &JoinGroupRequest) -> bool {
         let own = self.members.predecessor(&request.member_id, request.group_instance_id.as_ref());
         let own = own.map(|member| member.serial);
@@ -168,7 +178,8 @@ impl ConsumerGroup {
     pub(in crate::groups) fn heartbeat_classic(
         &mut self,
         request: &HeartbeatRequest,
-        (image, allowance): (&MetadataImage, Allowance),
+        image: &MetadataImage,
+        allowance: Allowance,
         now_ms: u64,
     ) -> Result<(), ResponseError> {
         let id = &request.member_id;
@@ -203,7 +214,11 @@ impl ConsumerGroup {
         {
             return true;
         }
-        let missing = || state.target.split(&state.assigned).1;
-        !state.has_target && !missing().split(&self.held_by_others(member)).1.is_empty()
+        if state.has_target {
+            return false;
+        }
+        let missing = state.target.split(&state.assigned).outside;
+        let free = missing.split(&self.held_by_others(member)).outside;
+        !free.is_empty()
     }
 }

@@ -4,7 +4,7 @@ use bytes::BufMut;
 
 use crate::groups::member::{Member, MemberInfo, MemberState};
 use crate::groups::memory::{Allowance, Growth, allocated_bytes};
-use crate::groups::partitions::{PartitionRange, PartitionSet};
+use crate::groups::partitions::{PartitionId, PartitionRange, PartitionSet, Split};
 use crate::groups::stored::{Reader, put_partitions};
 use crate::groups::work::PlanError;
 
@@ -13,12 +13,14 @@ pub(super) type ConsumerMember = Member<ConsumerState>;
 /// Whether the target assignment covers a member's subscription.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum SubscriptionStatus {
+    /// No job has included the subscription yet.
     #[default]
     New,
-    /// The job that is running includes it.
+    /// The job that is running includes the subscription.
     Planning,
+    /// The target assignment covers the subscription.
     Planned,
-    /// It exceeds a limit. The member is removed when it learns that.
+    /// The subscription exceeds a limit. The member is removed once it has received the error.
     Rejected(PlanError),
 }
 
@@ -73,16 +75,34 @@ impl MemberState for ConsumerState {
     fn memory_bytes(&self) -> usize {
         let held = self.assigned.ranges().len() + self.pending_revocation.ranges().len();
         let target = self.target.ranges().len();
-        allocated_bytes((target + 2 * held.max(target).max(1)) * size_of::<PartitionRange>())
+        // The held ranges are kept twice: here and in the register.
+        let ranges = target + 2 * held.max(target).max(1);
+        allocated_bytes(ranges * size_of::<PartitionRange>())
     }
 }
 
 impl ConsumerState {
-    /// Creates the state of a member whose target is what it has.
+    /// Creates the state of a member whose target assignment is its current assignment.
     pub(super) fn settled(epoch: i32, assigned: PartitionSet) -> Self {
         let target = assigned.without_epochs();
         let status = SubscriptionStatus::Planned;
         Self { epoch, assigned, target, has_target: true, status, ..Self::default() }
+    }
+
+    /// Returns whether a heartbeat in `epoch` must be rejected. `owned` has the partitions that the
+    /// heartbeat reports, if it reports any.
+    pub(super) fn is_fenced(
+        &self,
+        epoch: i32,
+        owned: Option<impl Iterator<Item = PartitionId>>,
+    ) -> bool {
+        // The response with the new epoch may have been lost. If so, the member owns no partition
+        // outside its assignment.
+        let has_lost_response = || {
+            let is_assigned = |partition| self.assigned.contains(partition);
+            epoch == self.previous_epoch && owned.is_some_and(|mut owned| owned.all(is_assigned))
+        };
+        self.has_left_temporarily || epoch != self.epoch && !has_lost_response()
     }
 
     /// Returns whether the member holds no partition outside its target assignment.
@@ -119,8 +139,9 @@ impl ConsumerMember {
             return false;
         }
         self.mark_assignment_unsaved();
+
         let state = &mut self.state;
-        let (kept, lost) = state.assigned.split(&state.target);
+        let Split { inside: kept, outside: lost } = state.assigned.split(&state.target);
         state.assigned = kept;
         if !lost.is_empty() && may_own(&lost) {
             state.pending_revocation = lost;
@@ -129,15 +150,18 @@ impl ConsumerMember {
         }
         state.pending_revocation = PartitionSet::default();
         state.revocation_deadline_ms = None;
-        let (_, missing) = state.target.split(&state.assigned);
-        let (withheld, free) = missing.split(held_by_others);
+
+        let missing = state.target.split(&state.assigned).outside;
+        let Split { inside: withheld, outside: free } = missing.split(held_by_others);
         let old_bytes = state.memory_bytes();
         state.assigned.extend(&free, epoch);
         if !allowance.admits(old_bytes, state.memory_bytes(), Growth::ExistingMember) {
-            // Ranges of one epoch merge. An offset commit in flight then has to be retried.
+            // Giving all partitions the same epoch saves memory, because adjacent ranges then
+            // merge. The price is that an offset commit in flight has to be retried.
             let all = std::mem::take(&mut state.assigned);
             state.assigned.extend(&all, epoch);
         }
+
         state.has_target = withheld.is_empty();
         if state.epoch != epoch {
             state.previous_epoch = std::mem::replace(&mut state.epoch, epoch);

@@ -1,6 +1,6 @@
-//! When and where a consumer group's target assignment is computed. A cheap one is computed by the
-//! request that needs it. Any other goes to the background assignor, and covers all changes since
-//! the previous one; meanwhile, members keep their partitions.
+//! When and where a consumer group's target assignment is computed. A cheap assignment is computed
+//! by the request that needs it. An expensive assignment goes to the background assignor, and
+//! covers all changes since the previous assignment. Meanwhile, members keep their partitions.
 
 use std::mem;
 use std::sync::Arc;
@@ -20,11 +20,15 @@ use crate::metadata::image::MetadataImage;
 /// How long a group that has outgrown a limit waits before it tries again, in milliseconds.
 const RETRY_DELAY_MS: u64 = 10_000;
 
-/// A group gets at most one part in this many of the background assignor's time.
-const PACE: usize = 10;
+/// After a background job, a group waits this many times as long as the job took, so that it cannot
+/// monopolize the background assignor.
+const PAUSE_FACTOR: usize = 10;
 
-/// The memory of a range of partitions in a target, an assignment and a register, with its topic.
-const RANGE_BYTES: usize = 3 * size_of::<PartitionRange>() + size_of::<Uuid>();
+/// The memory of a range of partitions in a target, an assignment and a register.
+const RANGE_BYTES: usize = 3 * size_of::<PartitionRange>();
+
+/// [`RANGE_BYTES`], plus an entry in the group's list of topics.
+const RANGE_WITH_TOPIC_BYTES: usize = RANGE_BYTES + size_of::<Uuid>();
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Phase {
@@ -32,36 +36,42 @@ enum Phase {
     Idle,
     /// The group waits for the background assignor.
     Queued,
+    /// A job computes the target assignment.
     Running {
+        /// Whether members or subscriptions had changed when the job began.
         is_stale: bool,
+        /// Whether the job assigns only the topics that the group already has.
         is_restricted: bool,
     },
 }
 
-/// The state of a group's target assignment, apart from the members' shares of it.
+/// The state of a group's target assignment, apart from each member's own partitions.
 #[derive(Debug, Default)]
 pub(super) struct TargetState {
     /// The subscribed topics, sorted.
     pub(super) topics: Arc<[Uuid]>,
-    /// The [`MetadataImage::topics_version`] from which it was computed, if that is known.
+    /// The [`MetadataImage::topics_version`] of the last target assignment, if that is known.
     topics_version: Option<u64>,
+    /// The number of partition ranges in the last target assignment.
     ranges: usize,
-    /// The number of members for which it was computed, or 0 if that is not known.
+    /// The number of members in the last target assignment, or 0 if that is not known.
     member_count: usize,
-    /// The group's least memory, in bytes, since it last had room to grow. `None` if it had room
-    /// for its last change.
+    /// The least memory that the group has used since it last had free memory, in bytes. `None` if
+    /// it had free memory for its last change.
     pub(super) admitted_bytes: Option<usize>,
     /// Whether members or subscriptions have changed since the last job began.
     is_stale: bool,
     /// Whether the subscribed topics have outgrown a limit, so that only `topics` are assigned.
     is_capped: bool,
     phase: Phase,
+    /// The work of the last job, which predicts whether the next job can run inline.
     last_work: usize,
+    /// The earliest start of the next job, in milliseconds of the monotonic clock.
     not_before_ms: u64,
 }
 
 impl TargetState {
-    /// Creates the state for members whose targets are what they have.
+    /// Creates the state for members whose target assignments are their current assignments.
     pub(super) fn settled<'a>(members: impl Iterator<Item = &'a ConsumerMember>) -> Self {
         let ranges = members.flat_map(|member| member.state.target.ranges());
         let mut topics: Vec<_> = ranges.map(|range| range.topic).collect();
@@ -111,11 +121,14 @@ impl ConsumerGroup {
         if is_current || !is_ready || self.members.is_empty() {
             return 0;
         }
+
         let min_work = self.members.len() * MEMBER_WORK + self.target.ranges;
         if self.target.last_work.max(min_work) > INLINE_WORK {
             self.target.phase = Phase::Queued;
             return 0;
         }
+
+        // If the job turns out to be too large, the background assignor repeats it.
         let outcome = self.start_job(image).run_within(INLINE_WORK);
         let work = outcome.work.min(INLINE_WORK);
         if outcome.work > INLINE_WORK || matches!(outcome.plan, Err(TOO_MUCH_WORK)) {
@@ -127,10 +140,11 @@ impl ConsumerGroup {
         work
     }
 
-    /// Returns the memory of the ranges of departed members, which the next target gets regardless.
+    /// Returns the memory of the ranges of departed members. It stays reserved, because the next
+    /// target assignment gives these ranges to the remaining members even if memory is scarce.
     pub(super) fn unassigned_bytes(&self) -> usize {
         let assigned = self.members.iter().map(|member| member.state.target.ranges().len()).sum();
-        self.target.ranges.saturating_sub(assigned) * 3 * size_of::<PartitionRange>()
+        self.target.ranges.saturating_sub(assigned) * RANGE_BYTES
     }
 
     /// Returns whether the group waits for the background assignor.
@@ -150,7 +164,7 @@ impl ConsumerGroup {
         let mut members: Vec<_> = self.members.iter_mut().collect();
         if assignor == Assignor::Range {
             // A static member keeps its range when its member id changes.
-            members.sort_by(|a, b| a.info().static_order().cmp(&b.info().static_order()));
+            members.sort_by(|left, right| left.info().cmp_static_first(right.info()));
         }
         let members = members.into_iter().map(|member| {
             let serial = member.serial;
@@ -171,8 +185,10 @@ impl ConsumerGroup {
             }
         });
         let members = members.collect();
+
         let is_stale = mem::take(&mut self.target.is_stale);
-        // A group that cannot have all its topics still shares the others among its members.
+        // A group that cannot have all its topics must still divide its current topics among the
+        // members, when they change.
         let is_restricted = self.target.is_capped && is_stale;
         self.target.phase = Phase::Running { is_stale, is_restricted };
         let only_topics = is_restricted.then(|| Arc::clone(&self.target.topics));
@@ -191,8 +207,9 @@ impl ConsumerGroup {
         self.target.phase = Phase::Idle;
         self.target.last_work = work;
         if work > INLINE_WORK {
-            self.target.not_before_ms = now_ms + (PACE * work / WORK_PER_MS) as u64;
+            self.target.not_before_ms = now_ms + (PAUSE_FACTOR * work / WORK_PER_MS) as u64;
         }
+
         let result = plan.and_then(|plan| self.adopt(plan, is_stale, allowance));
         let status =
             result.map_or_else(SubscriptionStatus::Rejected, |()| SubscriptionStatus::Planned);
@@ -203,47 +220,66 @@ impl ConsumerGroup {
                 had_new = true;
             }
         }
-        let target = &mut self.target;
-        let Err(reason) = result else { return target.is_capped = is_restricted };
-        target.is_stale |= is_stale;
-        if had_new {
-            return;
+
+        match result {
+            Ok(()) => self.target.is_capped = is_restricted,
+            Err(reason) => {
+                self.target.is_stale |= is_stale;
+                // Without new subscriptions to reject, the topics must have outgrown a limit.
+                if !had_new {
+                    self.cap_topics(reason, now_ms);
+                }
+            }
         }
+    }
+
+    /// Restricts the group to the topics that it already has, until a later job succeeds.
+    fn cap_topics(&mut self, reason: PlanError, now_ms: u64) {
+        let target = &mut self.target;
+        // A change of members gets one immediate retry, which is restricted to the current topics.
         if target.is_capped || !target.is_stale {
             target.not_before_ms = target.not_before_ms.max(now_ms + RETRY_DELAY_MS);
         }
-        if !mem::replace(&mut target.is_capped, true) {
-            let member = self.members.iter().next().map(|member| &member.info().client);
-            let (client_id, host) = member.map(|client| (&*client.id, &*client.host)).unzip();
+        let was_capped = mem::replace(&mut target.is_capped, true);
+        if !was_capped {
+            let client = self.members.iter().next().map(|member| &member.info().client);
+            let client_id = client.map(|client| &*client.id);
+            let host = client.map(|client| &*client.host);
             tracing::warn!(client_id, host, reason, "a consumer group gets no new partitions");
         }
     }
 
+    /// Makes a plan the target assignment, unless it needs too much memory.
     fn adopt(
         &mut self,
         mut plan: Plan,
         is_stale: bool,
         allowance: Allowance,
     ) -> Result<(), PlanError> {
+        debug_assert!(plan.topics.is_sorted());
         let ranges = plan.targets.values().map(|target| target.ranges().len()).sum();
-        // When members come or go, each that takes over partitions may split a range.
+        // When members come or go, each member that takes over partitions may split a range.
         let member_count = self.members.len();
         let splits = if member_count == self.target.member_count { 0 } else { member_count };
         let old_ranges = self.target.ranges + splits;
-        // Dropped topics make no room for new ones, since members can be slow to revoke them.
+        // Dropped topics free no memory for new topics, since members can be slow to revoke them.
         let added = plan.topics.iter().filter(|id| self.target.topics.binary_search(id).is_err());
         let new_ranges = (self.target.ranges + added.count()).max(ranges);
+
+        // Splits and pending revocations need no free memory, so that a group can always rebalance.
+        // To keep them from adding up, a group without free memory may grow only by half.
         let admits = |old, new| allowance.admits(old, new, Growth::ExistingMember);
-        // Splits and pending revocations need no room, so that a group can always rebalance. They
-        // must not add up, though.
+        let has_free_memory = admits(0, 1);
         let bytes = self.memory_bytes();
         let least_bytes = self.target.admitted_bytes.unwrap_or(bytes).min(bytes);
-        self.target.admitted_bytes = (!admits(0, 1)).then_some(least_bytes);
-        if self.target.admitted_bytes.is_some_and(|admitted| bytes > admitted / 2 * 3)
-            || !admits(old_ranges * RANGE_BYTES, new_ranges * RANGE_BYTES)
+        self.target.admitted_bytes = (!has_free_memory).then_some(least_bytes);
+        let has_grown_by_half = !has_free_memory && bytes > least_bytes / 2 * 3;
+        if has_grown_by_half
+            || !admits(old_ranges * RANGE_WITH_TOPIC_BYTES, new_ranges * RANGE_WITH_TOPIC_BYTES)
         {
             return Err("the group's assignment exceeds the memory limit");
         }
+
         let mut has_changed = is_stale;
         for member in self.members.iter_mut() {
             let target = plan.targets.remove(&member.serial).unwrap_or_default();
@@ -253,7 +289,8 @@ impl ConsumerGroup {
                 has_changed = true;
             }
         }
-        self.epoch = self.epoch.max(1) + i32::from(has_changed); // As in Kafka, the first is 2.
+        // As in Kafka, the first target assignment has epoch 2.
+        self.epoch = self.epoch.max(1) + i32::from(has_changed);
         self.target.topics = plan.topics;
         self.target.ranges = ranges;
         self.target.member_count = member_count;
