@@ -2,7 +2,7 @@
 //!
 //! Brokers ping each other over their inter-broker connections. A broker has failed if it refuses
 //! connections or is silent, and no other broker is still in contact with it. That is only a
-//! guess, and a wrong one costs no more than a handover.
+//! guess, and a wrong guess costs no more than a handover.
 
 use std::collections::BTreeMap;
 
@@ -16,6 +16,9 @@ const CONTACT_TIMEOUT_MS: u64 = 500;
 /// broker returns from an eviction, which damps flapping.
 const FAILURE_TIMEOUT_MS: u64 = 1_000;
 
+/// The maximum number of times that [`FAILURE_TIMEOUT_MS`] doubles.
+const MAX_DOUBLINGS: u32 = 3;
+
 /// How long a silent broker, or an eviction, is remembered, in milliseconds.
 const MEMORY_MS: u64 = 120_000;
 
@@ -23,13 +26,15 @@ const MEMORY_MS: u64 = 120_000;
 #[derive(Debug, Default)]
 struct Contact {
     heard_at_ms: u64,
-    /// The brokers that it is in contact with.
+    /// The brokers that the other broker is in contact with.
     contacts: Vec<i32>,
-    /// Whether these have ever included this broker.
+    /// Whether `contacts` has ever included this broker.
     has_heard_us: bool,
+    /// Whether the other broker has refused a connection since its last ping.
     is_refusing: bool,
-    /// The number of its recent returns, and the time of the last.
-    returns: (u32, u64),
+    /// How often the other broker has recently returned from an eviction.
+    recent_returns: u32,
+    last_return_ms: u64,
 }
 
 impl Contact {
@@ -38,12 +43,15 @@ impl Contact {
     }
 }
 
-/// One broker's evidence about the others, by instance id. It knows only those that have pinged it.
+/// One broker's evidence about the other brokers.
 #[derive(Debug, Default)]
 pub(super) struct FailureDetector {
+    /// The brokers that have pinged this broker, by instance id.
     peers: BTreeMap<i32, Contact>,
-    /// The contents and the time of the last ping that was sent.
-    last_ping: (Vec<i32>, u64),
+    /// The contents of the last ping that was sent.
+    pinged_contacts: Vec<i32>,
+    /// When the last ping was sent, in milliseconds of the monotonic clock.
+    pinged_at_ms: u64,
 }
 
 impl FailureDetector {
@@ -64,7 +72,8 @@ impl FailureDetector {
     pub(super) fn record_return(&mut self, id: i32, now_ms: u64) {
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.heard_at_ms = now_ms;
-            peer.returns = (peer.returns.0 + 1, now_ms);
+            peer.recent_returns += 1;
+            peer.last_return_ms = now_ms;
         }
     }
 
@@ -81,8 +90,9 @@ impl FailureDetector {
         self.peers.values_mut().for_each(|peer| peer.heard_at_ms = now_ms);
     }
 
-    /// Returns the contents of a ping, if one is due or they have changed. Forgets the brokers that
-    /// have long been silent, unless they are registered and must know that contact is lost.
+    /// Returns the contents of a ping, if a ping is due or its contents have changed. Forgets the
+    /// brokers that have long been silent, unless they are registered: this broker's heartbeat must
+    /// keep telling those brokers that contact is lost.
     pub(super) fn ping_if_due(
         &mut self,
         now_ms: u64,
@@ -90,21 +100,24 @@ impl FailureDetector {
     ) -> Option<Vec<i32>> {
         let intact = self.peers.iter().filter(|(_, peer)| peer.is_intact(now_ms));
         let contacts = intact.map(|(id, _)| *id);
-        if now_ms < self.next_ping_ms() && contacts.clone().eq(self.last_ping.0.iter().copied()) {
+        let is_unchanged = contacts.clone().eq(self.pinged_contacts.iter().copied());
+        if now_ms < self.next_ping_ms() && is_unchanged {
             return None;
         }
-        self.last_ping = (contacts.collect(), now_ms);
+        self.pinged_contacts = contacts.collect();
+        self.pinged_at_ms = now_ms;
+
         self.peers.retain(|id, peer| {
-            if now_ms >= peer.returns.1 + MEMORY_MS {
-                peer.returns.0 = 0;
+            if now_ms >= peer.last_return_ms + MEMORY_MS {
+                peer.recent_returns = 0;
             }
             now_ms < peer.heard_at_ms + MEMORY_MS || is_registered(*id)
         });
-        Some(self.last_ping.0.clone())
+        Some(self.pinged_contacts.clone())
     }
 
     pub(super) fn next_ping_ms(&self) -> u64 {
-        self.last_ping.1 + PING_INTERVAL_MS
+        self.pinged_at_ms + PING_INTERVAL_MS
     }
 
     /// Returns the brokers with which contact is lost, in either direction.
@@ -121,7 +134,7 @@ impl FailureDetector {
 
     pub(super) fn has_failed(&self, id: i32, now_ms: u64) -> bool {
         let is_gone = |peer: &Contact| {
-            let timeout_ms = FAILURE_TIMEOUT_MS << peer.returns.0.min(3);
+            let timeout_ms = FAILURE_TIMEOUT_MS << peer.recent_returns.min(MAX_DOUBLINGS);
             peer.is_refusing || now_ms >= peer.heard_at_ms + timeout_ms
         };
         let is_witness = |peer: &Contact| peer.is_intact(now_ms) && peer.contacts.contains(&id);

@@ -2,7 +2,7 @@
 //! subsequent messages. Only the connecting broker sends messages. This module does no I/O.
 
 use aws_lc_rs::hmac;
-use bytes::{Buf, Bytes};
+use bytes::{Buf, BufMut, Bytes};
 use straum_engine::Engine;
 use subtle::ConstantTimeEq;
 use uuid::Uuid;
@@ -12,14 +12,23 @@ use crate::metadata::registers::PEER_SECRET;
 /// The shared secret. Knowing it requires read access to the journal.
 pub type ClusterSecret = [u8; 32];
 
-/// The first handshake message: the ids of both brokers, and a nonce.
-pub type HandshakeHello = [u8; 40];
+/// The size of a nonce, in bytes.
+const NONCE_BYTES: usize = 32;
+
+/// The size of a MAC (HMAC-SHA256), in bytes.
+pub(super) const MAC_BYTES: usize = 32;
+
+/// The size of an instance id, in bytes.
+const ID_BYTES: usize = size_of::<i32>();
+
+/// The first handshake message: the instance ids of the initiator and the responder, and a nonce.
+pub type HandshakeHello = [u8; 2 * ID_BYTES + NONCE_BYTES];
 
 /// The TLS channel binding. Zeros without TLS.
 pub type ChannelBinding = [u8; 32];
 
 /// The handshake response: another nonce, and a MAC under the secret.
-pub type HandshakeResponse = [u8; 64];
+pub type HandshakeResponse = [u8; NONCE_BYTES + MAC_BYTES];
 
 /// Returns 32 bytes, of which 244 bits are random.
 pub fn random_bytes() -> [u8; 32] {
@@ -32,7 +41,8 @@ pub fn random_bytes() -> [u8; 32] {
 
 /// Returns the secret stored in the journal, or `None` before any broker has become a coordinator.
 pub fn read_secret(engine: &Engine) -> Option<ClusterSecret> {
-    engine.register(PEER_SECRET)?.1.try_into().ok()
+    let (_, secret) = engine.register(PEER_SECRET)?;
+    secret.try_into().ok()
 }
 
 /// The values that identify one connection.
@@ -64,10 +74,11 @@ fn sign(key: &hmac::Key, parts: &[&[u8]]) -> [u8; 32] {
 
 /// Builds the hello that starts a handshake.
 pub fn build_hello(initiator: i32, responder: i32) -> HandshakeHello {
-    let mut hello = [0; 40];
-    hello[..4].copy_from_slice(&initiator.to_be_bytes());
-    hello[4..8].copy_from_slice(&responder.to_be_bytes());
-    hello[8..].copy_from_slice(&random_bytes());
+    let mut hello = [0; size_of::<HandshakeHello>()];
+    let mut rest = hello.as_mut_slice();
+    rest.put_i32(initiator);
+    rest.put_i32(responder);
+    rest.put_slice(&random_bytes());
     hello
 }
 
@@ -84,11 +95,12 @@ pub fn respond_to_hello(
     if responder != own_id {
         return None;
     }
+
     let nonce = random_bytes();
-    let mut response = [0; 64];
-    response[..32].copy_from_slice(&nonce);
     let transcript = Transcript { hello, nonce: &nonce, binding };
-    response[32..].copy_from_slice(&transcript_mac(secret, "answer", &transcript));
+    let mut response = [0; size_of::<HandshakeResponse>()];
+    response[..NONCE_BYTES].copy_from_slice(&nonce);
+    response[NONCE_BYTES..].copy_from_slice(&transcript_mac(secret, "answer", &transcript));
     Some((response, PeerSession::new(initiator, secret, &transcript)))
 }
 
@@ -99,15 +111,15 @@ pub fn verify_response(
     response: &HandshakeResponse,
     binding: &ChannelBinding,
 ) -> Option<PeerSession> {
-    let (nonce, proof) = response.split_at(32);
+    let (nonce, proof) = response.split_at(NONCE_BYTES);
     let transcript = Transcript { hello, nonce, binding };
     let is_valid: bool = transcript_mac(secret, "answer", &transcript).ct_eq(proof).into();
     let initiator = hello.as_slice().get_i32();
     is_valid.then(|| PeerSession::new(initiator, secret, &transcript))
 }
 
-/// One end of an inter-broker connection. Both ends share a session key and count the messages. A
-/// valid MAC also proves that the sender knows the secret.
+/// One end of an inter-broker connection. Both ends derive the same session key and count the
+/// messages. A valid MAC also proves that the sender knows the secret.
 pub struct PeerSession {
     /// The instance id of the broker that connected and sends the messages.
     pub initiator: i32,
@@ -133,13 +145,13 @@ impl PeerSession {
     /// Verifies and strips the MAC. Returns `None` if this is not the sender's next message, in
     /// which case the connection must be closed.
     pub fn verify(&mut self, signed: &Bytes) -> Option<Bytes> {
-        let (proof, message) = signed.split_first_chunk::<32>()?;
+        let (proof, message) = signed.split_first_chunk::<MAC_BYTES>()?;
         let is_next: bool = self.sign(message).ct_eq(proof).into();
-        is_next.then(|| signed.slice(32..))
+        is_next.then(|| signed.slice(MAC_BYTES..))
     }
 
-    /// Returns whether no message has been sent yet. The first message is the sender's address, or a
-    /// delegation to a console user.
+    /// Returns whether no message has been sent yet. The first message is the sender's address, or
+    /// a delegation to a console user.
     pub fn is_first_message(&self) -> bool {
         self.sequence == 0
     }

@@ -149,9 +149,10 @@ pub(super) async fn check_start(
         store.objects.find_missing(required)
     );
     checked?;
-    missing?
-        .first()
-        .map_or(Ok(()), |location| Err(chain_error(store, *location, ChainFault::Missing)))
+    match missing?.first() {
+        Some(location) => Err(chain_error(store, *location, ChainFault::Missing)),
+        None => Ok(()),
+    }
 }
 
 /// Logs which of these listed segments do not exist. Only the reads that need them fail.

@@ -31,16 +31,19 @@ use crate::limits::memory::{PinGuard, PinnedMemory};
 use crate::metadata::nodes::PeerAddress;
 
 const NANOS_PER_MS: u64 = 1_000_000;
+const NANOS_PER_MINUTE: u64 = 60_000 * NANOS_PER_MS;
 
 /// The interval between trims of a journal in a database.
 const TRIM_INTERVAL_NS: u64 = 5_000 * NANOS_PER_MS;
 
 /// The total size of the entries that may wait for the broker's thread, in bytes. The replica sizes
-/// its reads by the entries that it has seen, and those that follow may be far larger.
+/// its reads by the entries that it has seen, and the entries that follow may be far larger.
 const MAX_QUEUED_ENTRY_BYTES: usize = 16 << 20;
 
-/// How long a broker tries to record a halt, and how long it at least leaves for telling its peers.
+/// How long a broker tries to record a halt.
 const HALT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The minimum time that a halting broker leaves for the message to reach its peers.
 const HALT_LINGER: Duration = Duration::from_millis(300);
 
 /// The limits that depend on the kind of storage.
@@ -53,27 +56,24 @@ struct StorageLimits {
     /// The minimum age of an unreferenced object before it is deleted. Any upload is referenced
     /// well within this time.
     min_garbage_age: Duration,
-    /// The interval between garbage collections. Rewrites pause for a tenth of it.
+    /// The interval between garbage collections.
     gc_interval_ns: u64,
+    /// The pause before the next segment rewrite, after there was nothing to rewrite.
+    rewrite_pause_ns: u64,
 }
 
 impl StorageLimits {
     fn new(profile: JournalProfile) -> Self {
         // Space in a database is expensive, and requests to it are free.
-        let (age_minutes, interval_minutes) =
-            if profile == JournalProfile::Database { (2, 1) } else { (60, 10) };
-        let (retained_entries, segment_bytes) =
-            if profile.has_database() { (1 << 20, 8 << 20) } else { (RING_ENTRIES, 16 << 20) };
+        let has_objects_in_database = profile == JournalProfile::Database;
+        let gc_interval_ns = if has_objects_in_database { 1 } else { 10 } * NANOS_PER_MINUTE;
         Self {
-            retained_entries,
-            segment_bytes,
-            min_garbage_age: Duration::from_mins(age_minutes),
-            gc_interval_ns: interval_minutes * 60_000 * NANOS_PER_MS,
+            retained_entries: if profile.has_database() { 1 << 20 } else { RING_ENTRIES },
+            segment_bytes: if profile.has_database() { 8 << 20 } else { 16 << 20 },
+            min_garbage_age: Duration::from_mins(if has_objects_in_database { 2 } else { 60 }),
+            gc_interval_ns,
+            rewrite_pause_ns: gc_interval_ns / 10,
         }
-    }
-
-    fn rewrite_pause_ns(&self) -> u64 {
-        self.gc_interval_ns / 10
     }
 }
 
@@ -102,8 +102,17 @@ const REFRESH_TOKEN: RequestToken = 0;
 pub enum StorageEvent {
     /// A put has completed.
     Put(ObjectLocation, PutResponse),
-    /// A lookup of the entry at a position has completed. The `u64` is the request's start time.
-    Get(Position, u64, EntryLookup, PinGuard),
+    /// A lookup of an entry has completed.
+    Get {
+        /// The entry's position.
+        position: Position,
+        /// When the lookup started.
+        requested_at_ns: u64,
+        /// The result.
+        lookup: EntryLookup,
+        /// Counts the entry toward the size of the queue until the event is handled.
+        queued: PinGuard,
+    },
     /// A rewrite of segments has ended. `None` if there was nothing to do, or it failed.
     Rewritten(Option<RewrittenSegments>),
     /// These objects are old enough to be deleted if they are unreferenced.
@@ -116,17 +125,39 @@ pub enum StorageEvent {
     PeerRefused(i32),
 }
 
+/// A proposal of this broker that has been applied.
+#[derive(Debug)]
+pub struct CompletedProposal {
+    /// The token that [`ClusterJournal::propose`] returned.
+    pub token: RequestToken,
+    /// The outcome of each command.
+    pub outcomes: Vec<Outcome>,
+}
+
 /// The progress since the last [`ClusterJournal::poll`].
 #[derive(Debug)]
 pub struct JournalProgress {
     /// The changes made by the applied entries.
     pub applied: AppliedChanges,
-    /// This broker's applied proposals, with the outcome of each command.
-    pub completed: Vec<(RequestToken, Vec<Outcome>)>,
+    /// This broker's applied proposals.
+    pub completed: Vec<CompletedProposal>,
     /// The completed read barriers.
     pub barriers: Vec<RequestToken>,
     /// The instance ids of the peers that have refused a connection.
     pub refusing_peers: Vec<i32>,
+}
+
+/// Old objects that are deleted if they are unreferenced.
+struct GcCandidates {
+    /// The read barrier after which all references to the objects are known.
+    barrier: RequestToken,
+    locations: Vec<ObjectLocation>,
+}
+
+/// A put of an entry to a bucket.
+struct EntryUpload {
+    position: Position,
+    task: AbortHandle,
 }
 
 /// One broker's replica of the cluster journal. Times are in nanoseconds since it was opened.
@@ -142,16 +173,17 @@ pub struct ClusterJournal {
     last_token: RequestToken,
     /// The start times of the proposals in flight that have not timed out.
     proposals: BTreeMap<RequestToken, u64>,
-    /// The number of proposals in flight, and since when they have waited without any completing.
-    in_flight: (usize, u64),
+    /// The number of proposals in flight, including those that have timed out.
+    in_flight_count: usize,
+    /// Since when the proposals in flight have waited without any of them completing.
+    waiting_since_ns: u64,
     peers: PeerConnections,
     refusing_peers: Vec<i32>,
-    /// Garbage collection candidates, and the barrier after which their references are known.
-    gc_candidates: Option<(RequestToken, Vec<ObjectLocation>)>,
-    /// The latest upload of a segment. The replica needs only one at a time.
+    gc_candidates: Option<GcCandidates>,
+    /// The latest upload of a segment. The replica needs only one upload at a time.
     segment_upload: Option<AbortHandle>,
     /// The latest put of an entry to a bucket.
-    entry_upload: Option<(Position, AbortHandle)>,
+    entry_upload: Option<EntryUpload>,
     /// The entries that are being read, each with the latest repetition of that read, if any.
     entry_reads: BTreeMap<Position, Option<AbortHandle>>,
     /// The entries in the channel of events.
@@ -159,12 +191,12 @@ pub struct ClusterJournal {
     is_rewriting: bool,
     rewrite_at_ns: u64,
     gc_at_ns: u64,
-    /// The time of the next trim; `u64::MAX` while one runs.
+    /// The time of the next trim; `u64::MAX` while a trim runs.
     trim_at_ns: u64,
     /// When the applied history was last found in the storage. `None` until the checks at startup
     /// have passed.
     history_checked_at_ns: Option<u64>,
-    /// The number of such checks in flight.
+    /// The number of checks of the history that are in flight.
     history_checks: usize,
     /// The segments that existed at startup, until the segment list has been compared with them.
     initial_segments: Option<HashSet<ObjectLocation>>,
@@ -189,6 +221,7 @@ impl ClusterJournal {
                 file: "the list of segments".into(),
                 error: reason.into(),
             })?;
+
         let limits = StorageLimits::new(store.profile);
         let objects = ObjectStorageSettings {
             object_store: Arc::clone(&store.objects) as _,
@@ -202,7 +235,11 @@ impl ClusterJournal {
         let may_lack_snapshot = !store.profile.has_database()
             || recorded.is_some_and(|recorded| !initial_segments.contains(&recorded));
         let snapshot = Snapshot::load_newest(&objects, segments)?;
-        let random = || Uuid::new_v4().as_u64_pair().0;
+
+        let random = || {
+            let (high_bits, _) = Uuid::new_v4().as_u64_pair();
+            high_bits
+        };
         let settings = ReplicaSettings {
             instance: random(),
             identity: JournalId::new(Uuid::new_v4().into_bytes()),
@@ -215,6 +252,7 @@ impl ClusterJournal {
             Some(snapshot) => Replica::from_snapshot(&settings, snapshot, 0),
             None => Replica::new(&settings, 0),
         };
+
         let (event_sender, event_receiver) = unbounded();
         Ok(Self {
             may_lack_snapshot,
@@ -227,7 +265,8 @@ impl ClusterJournal {
             timeout_at_ns: None,
             last_token: REFRESH_TOKEN,
             proposals: BTreeMap::new(),
-            in_flight: (0, 0),
+            in_flight_count: 0,
+            waiting_since_ns: 0,
             peers: PeerConnections::default(),
             refusing_peers: Vec::new(),
             gc_candidates: None,
@@ -236,7 +275,7 @@ impl ClusterJournal {
             entry_reads: BTreeMap::new(),
             queued_entries: PinnedMemory::default(),
             is_rewriting: false,
-            rewrite_at_ns: limits.rewrite_pause_ns(),
+            rewrite_at_ns: limits.rewrite_pause_ns,
             gc_at_ns: limits.gc_interval_ns,
             trim_at_ns: TRIM_INTERVAL_NS,
             limits,
@@ -271,22 +310,26 @@ impl ClusterJournal {
     /// Returns whether writes are stalled: the broker is stale, or no proposal has completed for 25
     /// seconds.
     pub fn is_unavailable(&self) -> bool {
-        let (count, since_ns) = self.in_flight;
-        self.is_stale() || count > 0 && self.now_ns() >= since_ns + WRITE_TIMEOUT_NS
+        self.is_stale()
+            || self.in_flight_count > 0 && self.now_ns() >= self.waiting_since_ns + WRITE_TIMEOUT_NS
     }
 
     /// Returns the next proposal that has become 25 seconds old. It may still complete.
     pub fn take_timed_out_proposal(&mut self) -> Option<RequestToken> {
         let now_ns = self.now_ns();
         let oldest = self.proposals.first_entry()?;
-        (now_ns >= oldest.get() + WRITE_TIMEOUT_NS).then(|| oldest.remove_entry().0)
+        if now_ns < oldest.get() + WRITE_TIMEOUT_NS {
+            return None;
+        }
+        let (token, _) = oldest.remove_entry();
+        Some(token)
     }
 
     /// Restarts the timeouts of the proposals in flight. After an outage they are about to
-    /// complete, so their age is no reason to reject new ones.
+    /// complete, so their age is no reason to reject new proposals.
     pub fn reset_write_timeouts(&mut self) {
         let now_ns = self.now_ns();
-        self.in_flight.1 = now_ns;
+        self.waiting_since_ns = now_ns;
         self.proposals.values_mut().for_each(|at_ns| *at_ns = now_ns);
     }
 
@@ -341,13 +384,15 @@ impl ClusterJournal {
         let token = self.next_token();
         self.replica.propose(now_ns, token, batch)?;
         self.proposals.insert(token, now_ns);
-        let (count, since_ns) = self.in_flight;
-        self.in_flight = (count + 1, if count == 0 { now_ns } else { since_ns });
+        if self.in_flight_count == 0 {
+            self.waiting_since_ns = now_ns;
+        }
+        self.in_flight_count += 1;
         Ok(token)
     }
 
     /// Sets a barrier that completes when every entry that exists now is applied. Concurrent
-    /// barriers share their storage requests.
+    /// barriers wait for the same storage requests.
     pub fn read_barrier(&mut self) -> RequestToken {
         let token = self.next_token();
         self.replica.read_barrier(self.now_ns(), token);
@@ -369,8 +414,9 @@ impl ClusterJournal {
         self.check_history_if_due();
     }
 
-    /// Starts a background check that the storage still has the applied history, unless one is in
-    /// flight or has passed recently. After the start, a database checks that in every statement.
+    /// Starts a background check that the storage still has the applied history, unless a check is
+    /// in flight or has passed recently. A database needs this only at startup, because each later
+    /// statement checks the history itself.
     fn check_history_if_due(&mut self) {
         let is_due = self.history_checked_at_ns.is_none_or(|at_ns| {
             !self.store.profile.has_database() && self.now_ns() >= at_ns + CONFIRM_INTERVAL_NS
@@ -378,6 +424,7 @@ impl ClusterJournal {
         if !is_due || self.history_checks > 0 || !self.replica.is_ready() {
             return;
         }
+
         self.history_checks += 1;
         let store = self.store.clone();
         let events = self.event_sender.clone();
@@ -427,31 +474,14 @@ impl ClusterJournal {
             StorageEvent::Put(location, response) => {
                 self.replica.handle_put(now_ns, location, response);
             }
-            StorageEvent::Get(position, requested_at_ns, entry, _guard) => {
-                if let Some(repetition) = self.entry_reads.remove(&position).flatten() {
-                    repetition.abort();
-                }
-                let response = match &entry {
-                    EntryLookup::Found(bytes) => GetResponse::Found(bytes),
-                    EntryLookup::Absent => GetResponse::NotFound,
-                    EntryLookup::Overwritten => GetResponse::Overwritten,
-                    EntryLookup::Corrupt => GetResponse::Corrupt,
-                    EntryLookup::Diverged(reason) => {
-                        return self.failure = Some(JournalError::Diverged(reason.clone()));
-                    }
-                    EntryLookup::Unknown => GetResponse::Unknown,
-                };
-                self.replica.handle_get(
-                    now_ns,
-                    ObjectLocation::Entry(position),
-                    requested_at_ns,
-                    response,
-                );
+            StorageEvent::Get { position, requested_at_ns, lookup, queued } => {
+                self.handle_lookup(position, requested_at_ns, &lookup, now_ns);
+                drop(queued);
             }
             StorageEvent::Rewritten(rewritten) => {
                 self.is_rewriting = false;
-                self.rewrite_at_ns =
-                    now_ns + if rewritten.is_some() { 0 } else { self.limits.rewrite_pause_ns() };
+                let pause_ns = if rewritten.is_some() { 0 } else { self.limits.rewrite_pause_ns };
+                self.rewrite_at_ns = now_ns + pause_ns;
                 if let Some(segments) = rewritten {
                     self.replica.finish_rewrite(now_ns, segments);
                 }
@@ -471,9 +501,33 @@ impl ClusterJournal {
             StorageEvent::PeerRefused(id) => self.refusing_peers.push(id),
             // A broker that was paused may not know all references yet.
             StorageEvent::OldObjects(locations) => {
-                self.gc_candidates = Some((self.read_barrier(), locations));
+                self.gc_candidates = Some(GcCandidates { barrier: self.read_barrier(), locations });
             }
         }
+    }
+
+    fn handle_lookup(
+        &mut self,
+        position: Position,
+        requested_at_ns: u64,
+        lookup: &EntryLookup,
+        now_ns: u64,
+    ) {
+        if let Some(repetition) = self.entry_reads.remove(&position).flatten() {
+            repetition.abort();
+        }
+        let response = match lookup {
+            EntryLookup::Found(bytes) => GetResponse::Found(bytes),
+            EntryLookup::Absent => GetResponse::NotFound,
+            EntryLookup::Overwritten => GetResponse::Overwritten,
+            EntryLookup::Corrupt => GetResponse::Corrupt,
+            EntryLookup::Diverged(reason) => {
+                self.failure = Some(JournalError::Diverged(reason.clone()));
+                return;
+            }
+            EntryLookup::Unknown => GetResponse::Unknown,
+        };
+        self.replica.handle_get(now_ns, ObjectLocation::Entry(position), requested_at_ns, response);
     }
 
     /// Starts the I/O that the replica requests, and returns the progress since the last call.
@@ -489,27 +543,23 @@ impl ClusterJournal {
         if self.initial_segments.is_some() {
             self.check_history_if_due();
         }
+
         self.timeout_at_ns = ready.timeout_at_ns;
         ready.effects.into_iter().for_each(|effect| self.start_effect(effect, now_ns));
-        if let Some((_, candidates)) =
-            self.gc_candidates.take_if(|(token, _)| ready.read_barriers.contains(token))
-        {
-            let store = self.store.clone();
-            let garbage = self.replica.find_garbage(now_ns, &candidates);
-            let unconfirmed = self.unconfirmed_segments();
-            self.runtime.spawn(async move {
-                if history::may_delete_sources(&store, unconfirmed).await
-                    && let Err(error) = store.delete_garbage(garbage).await
-                {
-                    tracing::warn!(%error, "garbage collection failed");
-                }
-            });
+        let has_passed =
+            |candidates: &mut GcCandidates| ready.read_barriers.contains(&candidates.barrier);
+        if let Some(candidates) = self.gc_candidates.take_if(has_passed) {
+            self.delete_unreferenced(&candidates.locations, now_ns);
         }
-        let completed = ready.outcomes.chunk_by(|a, b| a.0 == b.0).map(|outcomes| {
-            let token = outcomes[0].0;
+
+        let by_proposal = ready.outcomes.chunk_by(|(left, _), (right, _)| left == right);
+        let completed = by_proposal.map(|outcomes| {
+            let (token, _) = outcomes[0];
             self.proposals.remove(&token);
-            self.in_flight = (self.in_flight.0 - 1, now_ns);
-            (token, outcomes.iter().map(|(_, outcome)| *outcome).collect())
+            self.in_flight_count -= 1;
+            self.waiting_since_ns = now_ns;
+            let outcomes = outcomes.iter().map(|(_, outcome)| *outcome).collect();
+            CompletedProposal { token, outcomes }
         });
         Ok(JournalProgress {
             applied: ready.applied,
@@ -517,6 +567,20 @@ impl ClusterJournal {
             barriers: ready.read_barriers,
             refusing_peers: std::mem::take(&mut self.refusing_peers),
         })
+    }
+
+    /// Starts to delete those of `candidates` that the journal does not reference.
+    fn delete_unreferenced(&mut self, candidates: &[ObjectLocation], now_ns: u64) {
+        let store = self.store.clone();
+        let garbage = self.replica.find_garbage(now_ns, candidates);
+        let unconfirmed = self.unconfirmed_segments();
+        self.runtime.spawn(async move {
+            if history::may_delete_sources(&store, unconfirmed).await
+                && let Err(error) = store.delete_garbage(garbage).await
+            {
+                tracing::warn!(%error, "garbage collection failed");
+            }
+        });
     }
 
     /// Names the object that a replica's failure concerns.
@@ -577,7 +641,8 @@ impl ClusterJournal {
                     let response = store.objects.put(location, bytes).await;
                     events.send(StorageEvent::Put(location, response)).ok();
                 });
-                // One that a peer has taken over could hang for minutes, with its segment in memory.
+                // If a peer has taken over the previous upload, that upload could otherwise hang
+                // for minutes, with its segment in memory.
                 if matches!(location, ObjectLocation::Segment { .. })
                     && let Some(previous) = self.segment_upload.replace(upload.abort_handle())
                 {
@@ -603,11 +668,14 @@ impl ClusterJournal {
         if is_repeated && position != applied.position {
             return;
         }
-        let queued = self.queued_entries.clone();
+
+        let queue = self.queued_entries.clone();
         let read = self.runtime.spawn(async move {
             let lookup = store.journal.read(position, applied).await;
-            let (lookup, guard) = admit_entry(lookup, position == applied.position, &queued);
-            events.send(StorageEvent::Get(position, now_ns, lookup, guard)).ok();
+            let AdmittedLookup { lookup, queued } =
+                admit_entry(lookup, position == applied.position, &queue);
+            let event = StorageEvent::Get { position, requested_at_ns: now_ns, lookup, queued };
+            events.send(event).ok();
         });
         let repetition = is_repeated.then(|| read.abort_handle());
         if let Some(previous) = self.entry_reads.insert(position, repetition).flatten() {
@@ -624,20 +692,23 @@ impl ClusterJournal {
         let location = ObjectLocation::Entry(end.position);
         if store.profile.has_database() {
             self.runtime.spawn(async move {
-                events
-                    .send(StorageEvent::Put(location, store.journal.append(end, entry).await))
-                    .ok();
+                let response = store.journal.append(end, entry).await;
+                events.send(StorageEvent::Put(location, response)).ok();
             });
             return;
         }
-        // A repetition would compete with the upload for bandwidth. The HTTP layer hedges it.
-        if let Some((position, upload)) = &self.entry_upload
-            && *position == end.position
-            && !upload.is_finished()
+
+        // Repeating a large put would compete with the running upload for bandwidth. If that upload
+        // is slow, the HTTP layer hedges it.
+        if let Some(upload) = &self.entry_upload
+            && upload.position == end.position
+            && !upload.task.is_finished()
             && entry.len() > SMALL_ENTRY_BYTES
         {
             return;
         }
+
+        // The longer ago the last check was, the further the storage may have moved on.
         let lookahead = match now_ns.saturating_sub(self.history_checked_at_ns.unwrap_or(0)) {
             ..HISTORY_CHECK_INTERVAL_NS => None,
             HISTORY_CHECK_INTERVAL_NS..STALE_AFTER_NS => Some(Lookahead::NextEntry),
@@ -661,7 +732,8 @@ impl ClusterJournal {
             };
             events.send(StorageEvent::HistoryChecked(checked)).ok();
         });
-        self.entry_upload = Some((end.position, upload.abort_handle()));
+        self.entry_upload =
+            Some(EntryUpload { position: end.position, task: upload.abort_handle() });
     }
 
     /// Starts the maintenance that is due: trimming, and either a segment rewrite or a garbage
@@ -685,7 +757,8 @@ impl ClusterJournal {
 
     fn warn_of_long_segment_list(&self) {
         let SegmentListSize { bytes, limit_bytes } = self.segment_list_size();
-        if bytes > limit_bytes / 5 * 4 {
+        let is_four_fifths_full = bytes > limit_bytes / 5 * 4;
+        if is_four_fifths_full {
             tracing::warn!(
                 bytes,
                 limit_bytes,
@@ -713,32 +786,32 @@ impl ClusterJournal {
 
     /// Returns the listed segments that have not been found in the storage yet.
     fn unconfirmed_segments(&mut self) -> Vec<ObjectLocation> {
+        let is_stored = |segment: &ObjectLocation| self.stored_segments.contains(segment);
         let (stored, unconfirmed): (Vec<_>, _) =
-            self.replica.listed_segments().partition(|it| self.stored_segments.contains(it));
+            self.replica.listed_segments().partition(is_stored);
         self.stored_segments = stored.into_iter().collect();
         unconfirmed
     }
 
     /// Starts a segment rewrite on another thread, to bound the number of segments.
     fn rewrite_segments(&mut self, report: impl FnMut(&ReadError) + Send + 'static) {
-        let (Some(rewrite), events) = (self.replica.next_rewrite(), self.event_sender.clone())
-        else {
-            return;
-        };
+        let Some(rewrite) = self.replica.next_rewrite() else { return };
+        let events = self.event_sender.clone();
         self.is_rewriting = true;
         self.runtime.spawn_blocking(move || {
             let rewritten = rewrite.run_and_report(report).unwrap_or_else(|error| {
                 tracing::warn!(%error, "segment rewrite failed");
                 None
             });
-            events.send(StorageEvent::Rewritten(rewritten)).ok(); // Fails only if the broker has stopped.
+            // Sending fails only if the broker has stopped.
+            events.send(StorageEvent::Rewritten(rewritten)).ok();
         });
     }
 
-    /// Deletes old objects that the journal no longer references.
+    /// Starts a garbage collection, by listing the objects that are old enough to be deleted.
     fn collect_garbage(&mut self) {
         self.gc_at_ns = self.now_ns() + self.limits.gc_interval_ns;
-        self.rewrite_at_ns = self.now_ns() + self.limits.rewrite_pause_ns();
+        self.rewrite_at_ns = self.now_ns() + self.limits.rewrite_pause_ns;
         let store = Arc::clone(&self.store.objects);
         let events = self.event_sender.clone();
         let age = self.limits.min_garbage_age;
@@ -752,7 +825,7 @@ impl ClusterJournal {
     }
 
     /// Connects to the other brokers once the secret is known, and sends this broker's address to
-    /// new ones.
+    /// new peers.
     pub fn update_peer_connections(
         &mut self,
         own_id: i32,
@@ -764,7 +837,7 @@ impl ClusterJournal {
         let events = self.event_sender.clone();
         let on_refusal = move |id| _ = events.send(StorageEvent::PeerRefused(id));
         let changes =
-            self.peers.update((own_id, own_address), secret, peers, &self.runtime, on_refusal);
+            self.peers.update(own_id, own_address, secret, peers, &self.runtime, on_refusal);
         changes.removed.into_iter().for_each(|peer| self.replica.remove_peer(now_ns, peer));
         changes.added.into_iter().for_each(|peer| self.replica.add_peer(now_ns, peer));
     }
@@ -803,19 +876,24 @@ impl ClusterJournal {
     }
 }
 
-/// Counts a found entry as `queued`. If too many are, and the replica does not need this one next,
-/// fails the read instead. The replica repeats it.
-fn admit_entry(
+/// The result of a read, ready to wait for the broker's thread.
+struct AdmittedLookup {
     lookup: EntryLookup,
-    is_next: bool,
-    queued: &PinnedMemory,
-) -> (EntryLookup, PinGuard) {
-    let EntryLookup::Found(entry) = &lookup else { return (lookup, queued.track(0)) };
-    if !is_next && queued.bytes() > MAX_QUEUED_ENTRY_BYTES {
-        return (EntryLookup::Unknown, queued.track(0));
+    /// Counts a found entry toward the size of the queue.
+    queued: PinGuard,
+}
+
+/// Counts a found entry toward the size of the `queue`. If the queue is full and the replica does
+/// not need this entry next, fails the read instead. The replica then repeats the read.
+fn admit_entry(lookup: EntryLookup, is_next: bool, queue: &PinnedMemory) -> AdmittedLookup {
+    let EntryLookup::Found(entry) = &lookup else {
+        return AdmittedLookup { lookup, queued: queue.track(0) };
+    };
+    if !is_next && queue.bytes() > MAX_QUEUED_ENTRY_BYTES {
+        return AdmittedLookup { lookup: EntryLookup::Unknown, queued: queue.track(0) };
     }
-    let guard = queued.track(entry.len());
-    (lookup, guard)
+    let queued = queue.track(entry.len());
+    AdmittedLookup { lookup, queued }
 }
 
 #[cfg(test)]
@@ -828,7 +906,7 @@ mod tests {
         let entry = Bytes::from(vec![0; 6 << 20]);
         let admit = |is_next| admit_entry(EntryLookup::Found(entry.clone()), is_next, &queued);
         let events = [false, false, false, false, true].map(admit);
-        let is_found = events.each_ref().map(|it| matches!(it.0, EntryLookup::Found(_)));
+        let is_found = events.each_ref().map(|event| matches!(event.lookup, EntryLookup::Found(_)));
         assert_eq!(is_found, [true, true, true, false, true]);
         drop(events);
         assert_eq!(queued.bytes(), 0);

@@ -4,13 +4,13 @@
 //! shard moves only by a compare-and-swap on its register, which fences the previous owner.
 //!
 //! A broker evicts another that the failure detector reports, by deleting its register. A broker
-//! that is only cut off from its peers prevents that: its heartbeat names those that it has lost
-//! contact with.
+//! that is only cut off from its peers prevents its eviction: its heartbeat names the brokers that
+//! it has lost contact with, and those brokers then know that it is alive.
 //!
 //! A broker that finds its own address or node id registered assumes that it has been restarted,
-//! and takes over at once. If the other broker is in fact alive, that one's next heartbeat names
-//! the newer broker as a duplicate, which then exits. A dead broker's delayed heartbeat cannot do
-//! that.
+//! and takes over at once. If the older broker is in fact alive, its next heartbeat names the newer
+//! broker as a duplicate, and the newer broker exits. A dead broker's delayed heartbeat cannot name
+//! its successor, because it was built before the successor registered.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::iter;
@@ -46,6 +46,9 @@ const HEARTBEAT_INTERVAL_MS: u64 = 3_000;
 /// missed two.
 const SESSION_TIMEOUT_MS: u64 = 7_000;
 
+/// A broker's register is deleted when its last heartbeat is older than this, in milliseconds.
+const DEREGISTRATION_TIMEOUT_MS: u64 = 2 * SESSION_TIMEOUT_MS;
+
 /// How long a broker that is not registered remains a peer after its last ping, in milliseconds.
 const JOIN_TIMEOUT_MS: u64 = 3_000;
 
@@ -72,7 +75,37 @@ struct Registration {
     lost_contacts: Vec<i32>,
 }
 
-/// The error for a broker that clients could not tell from an older, live one.
+/// Another broker, registered or joining.
+#[derive(Debug)]
+struct KnownBroker {
+    address: BrokerAddress,
+    /// The time of a registered broker's last heartbeat, or of a joining broker's last ping.
+    last_seen_ms: u64,
+}
+
+impl KnownBroker {
+    fn was_seen_within(&self, timeout_ms: u64, now: Now) -> bool {
+        now.elapsed_ms < self.last_seen_ms + timeout_ms
+    }
+}
+
+/// A shard, and the instance id of the broker that it is to move to.
+#[derive(Clone, Copy, Debug)]
+struct ShardMove {
+    shard: Shard,
+    target: i32,
+}
+
+/// The writes with which a broker leaves its cluster.
+#[derive(Debug, Default)]
+pub struct Departure {
+    /// The writes that hand over the broker's shards.
+    pub handovers: Vec<WriteBatch>,
+    /// The write that deletes the broker's register.
+    pub deregistration: WriteBatch,
+}
+
+/// The error for a broker that clients could not distinguish from an older, live broker.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error(
     "this broker ({this_broker}) and an older broker ({other_broker}) advertise {conflict}; give \
@@ -85,7 +118,8 @@ pub struct DuplicateAddress {
     conflict: String,
 }
 
-/// The brokers that share a journal. Times are in milliseconds of the monotonic clock.
+/// One broker's view of all brokers that use its cluster journal. Times are in milliseconds of the
+/// monotonic clock.
 #[derive(Debug)]
 pub struct Membership {
     /// A random id of this process. Clients know the broker by [`BrokerAddress::node_id`].
@@ -104,16 +138,17 @@ pub struct Membership {
     first_heartbeat_ms: Option<u64>,
     /// The time of its next heartbeat; `u64::MAX` when it leaves.
     next_heartbeat_ms: u64,
-    /// The other brokers in the journal, with the time of their last heartbeats.
-    other_brokers: BTreeMap<i32, (BrokerAddress, u64)>,
+    /// The other brokers that are registered in the journal, by instance id.
+    other_brokers: BTreeMap<i32, KnownBroker>,
     /// The ids of the brokers that currently use this bucket. A copy of a bucket also lists the
     /// original's brokers, which are not in this set.
     active_ids: BTreeSet<i32>,
-    /// Brokers that have connected but may not be registered yet, with the time of their last
-    /// pings. They are not advertised.
-    joining: BTreeMap<i32, (BrokerAddress, u64)>,
-    /// The live brokers at the last check of the shard assignment, and when that set last changed.
-    last_live_set: (Vec<i32>, u64),
+    /// The brokers that have connected but may not be registered yet. They are not advertised.
+    joining: BTreeMap<i32, KnownBroker>,
+    /// The instance ids of the live brokers at the last check of the shard assignment.
+    last_live_ids: Vec<i32>,
+    /// When `last_live_ids` last changed.
+    stable_since_ms: u64,
     next_rebalance_ms: u64,
     detector: FailureDetector,
     /// The lost contacts in this broker's last heartbeat.
@@ -134,14 +169,14 @@ fn broker_register(id: i32) -> String {
 pub fn registered_cluster_versions(engine: &Engine) -> impl Iterator<Item = (u16, i32)> {
     let values = engine.registers(BROKER_PREFIX).map(|(_, _, value)| value);
     let registrations = values.flat_map(serde_json::from_slice::<Registration>);
-    registrations.map(|it| (it.max_cluster_version, it.address.node_id()))
+    registrations.map(|broker| (broker.max_cluster_version, broker.address.node_id()))
 }
 
 /// Builds the write batch that assigns a shard to a broker, unless it has moved since `image`.
-fn assign_shard(image: &MetadataImage, shard: Shard, broker: i32) -> WriteBatch {
+fn assign_shard(image: &MetadataImage, ShardMove { shard, target }: ShardMove) -> WriteBatch {
     let mut batch = WriteBatch::default();
     batch.require_version(shard.register_name(), image.shard_owner(shard).epoch);
-    batch.push(&set_register(shard.register_name(), broker.to_string().as_bytes()));
+    batch.push(&set_register(shard.register_name(), target.to_string().as_bytes()));
     if shard == Shard::FIRST {
         // Rotating the secret prevents anyone with an old copy of the bucket from impersonating a
         // broker.
@@ -161,7 +196,7 @@ impl Membership {
         now: Now,
     ) -> Self {
         let (random, ..) = Uuid::new_v4().as_fields();
-        let instance_id = (random >> 1).cast_signed();
+        let instance_id = (random >> 1).cast_signed(); // Never negative.
         let mut membership = Self {
             instance_id,
             own_address,
@@ -175,7 +210,8 @@ impl Membership {
             other_brokers: BTreeMap::new(),
             active_ids: BTreeSet::new(),
             joining: BTreeMap::new(),
-            last_live_set: (Vec::new(), 0),
+            last_live_ids: Vec::new(),
+            stable_since_ms: 0,
             next_rebalance_ms: 0,
             detector: FailureDetector::default(),
             lost_contacts: Vec::new(),
@@ -184,13 +220,7 @@ impl Membership {
         for (register, _, _) in engine.registers(BROKER_PREFIX) {
             membership.apply_register_change(register, engine, now);
         }
-        if let Some([protocols, peer_protocols]) = membership.find_listener_mismatch(now) {
-            tracing::warn!(
-                protocols,
-                peer_protocols,
-                "brokers have different listener protocols; a client sees only the brokers that offer its protocol"
-            );
-        }
+        membership.warn_of_listener_mismatch(now);
         membership
     }
 
@@ -207,10 +237,13 @@ impl Membership {
                 if other.lost_contacts.contains(&self.instance_id) {
                     self.partitioned.insert(id);
                 }
-                let previous = self.other_brokers.insert(id, (other.address, now.elapsed_ms));
+                let known = KnownBroker { address: other.address, last_seen_ms: now.elapsed_ms };
+                let previous = self.other_brokers.insert(id, known);
+                // An unknown broker that has had heartbeats before returns from an eviction.
                 if previous.is_none() && other.epoch.is_some() {
                     self.detector.record_return(id, now.elapsed_ms);
                 }
+                // An old heartbeat that is found at startup may be in a copy of the bucket.
                 let is_recent = now.time_ms < engine.time_ms() + SESSION_TIMEOUT_MS;
                 if is_recent || self.first_heartbeat_ms.is_some() {
                     self.active_ids.insert(id);
@@ -225,7 +258,7 @@ impl Membership {
         }
     }
 
-    /// Decides which broker must exit if another one's address conflicts with this one's.
+    /// Decides which broker must exit if another broker's address conflicts with this broker's.
     fn detect_duplicate(
         &mut self,
         id: i32,
@@ -266,17 +299,17 @@ impl Membership {
 
     /// Adds a joining broker, unless there are too many.
     pub fn add_joining_broker(&mut self, id: i32, address: BrokerAddress, now: Now) {
-        self.joining.retain(|_, (_, since_ms)| now.elapsed_ms < *since_ms + JOIN_TIMEOUT_MS);
+        self.joining.retain(|_, broker| broker.was_seen_within(JOIN_TIMEOUT_MS, now));
         if id != self.instance_id && self.joining.len() < MAX_JOINING_BROKERS {
-            self.joining.insert(id, (address, now.elapsed_ms));
+            self.joining.insert(id, KnownBroker { address, last_seen_ms: now.elapsed_ms });
         }
     }
 
     /// Records a ping from a broker that is in contact with these others.
     pub fn record_ping(&mut self, id: i32, contacts: Vec<i32>, now: Now) {
         self.detector.record_ping(id, contacts, self.instance_id, now.elapsed_ms);
-        if let Some((_, pinged_at_ms)) = self.joining.get_mut(&id) {
-            *pinged_at_ms = now.elapsed_ms;
+        if let Some(broker) = self.joining.get_mut(&id) {
+            broker.last_seen_ms = now.elapsed_ms;
         }
     }
 
@@ -307,24 +340,27 @@ impl Membership {
 
     /// Returns the writes that deregister the failed brokers, unless they heartbeat first.
     pub fn plan_evictions(&self, engine: &Engine, now: Now) -> Vec<WriteBatch> {
-        let evict = |(id, (address, _)): (&i32, &(BrokerAddress, u64))| {
+        if self.is_leaving() {
+            return Vec::new();
+        }
+        let evict = |(id, broker): (&i32, &KnownBroker)| {
             let register = broker_register(*id);
+            let (version, _) = engine.register(&register)?;
             let mut batch = WriteBatch::from(delete_register(&register));
-            batch.require_version(&register, engine.register(&register)?.0);
-            let host = &address.host;
-            let port = address.port;
+            batch.require_version(&register, version);
+            let host = &broker.address.host;
+            let port = broker.address.port;
             tracing::warn!(host, port, "a broker appears to have failed; evicting it");
             Some(batch)
         };
         let failed = self.other_brokers.iter().filter(|(id, _)| self.has_failed(**id, now));
-        failed.filter(|_| !self.is_leaving()).filter_map(evict).collect()
+        failed.filter_map(evict).collect()
     }
 
-    /// Returns the brokers to exchange entries with: the live ones that use this bucket, and the
-    /// joining ones.
+    /// Returns the brokers to exchange entries with: the live brokers that use this bucket, and the
+    /// joining brokers.
     pub fn peers(&self, now: Now) -> Vec<PeerAddress> {
-        let joining = self.joining_brokers(now).filter(|(id, _)| !self.is_alive(**id, now));
-        let joining = joining.map(|(id, (address, _))| (*id, address));
+        let joining = self.joining_brokers(now).filter(|(id, _)| !self.is_alive(*id, now));
         let live = self.other_live_brokers(now).filter(|(id, _)| self.active_ids.contains(id));
         let all = live.chain(joining);
         all.map(|(id, address)| address.peer_address(id)).collect()
@@ -333,15 +369,18 @@ impl Membership {
     /// Returns the inter-broker address of the broker that clients know by this id.
     pub fn peer_with_node_id(&self, node_id: i32) -> Option<PeerAddress> {
         let brokers = self.other_brokers.iter();
-        let matching = brokers.filter(|(_, (address, _))| address.node_id() == node_id);
+        let matching = brokers.filter(|(_, broker)| broker.address.node_id() == node_id);
         // A restarted broker briefly appears twice.
-        let (id, (address, _)) = matching.max_by_key(|(_, (_, heartbeat_ms))| heartbeat_ms)?;
-        Some(address.peer_address(*id))
+        let (id, broker) = matching.max_by_key(|(_, broker)| broker.last_seen_ms)?;
+        Some(broker.address.peer_address(*id))
     }
 
-    fn joining_brokers(&self, now: Now) -> impl Iterator<Item = (&i32, &(BrokerAddress, u64))> {
-        let is_recent = move |since_ms| now.elapsed_ms < since_ms + JOIN_TIMEOUT_MS;
-        self.joining.iter().filter(move |(_, (_, since_ms))| is_recent(*since_ms))
+    fn joining_brokers(&self, now: Now) -> impl Iterator<Item = (i32, &BrokerAddress)> {
+        let recent = self
+            .joining
+            .iter()
+            .filter(move |(_, broker)| broker.was_seen_within(JOIN_TIMEOUT_MS, now));
+        recent.map(|(id, broker)| (*id, &broker.address))
     }
 
     /// Returns this broker's address, encoded for other brokers.
@@ -357,10 +396,12 @@ impl Membership {
         if self.is_leaving() || !has_news && now.elapsed_ms < self.next_heartbeat_ms {
             return None;
         }
+
         self.lost_contacts = lost_contacts().collect();
         self.next_heartbeat_ms = now.elapsed_ms + HEARTBEAT_INTERVAL_MS;
         self.first_heartbeat_ms.get_or_insert(now.elapsed_ms);
-        self.duplicates.retain(|_, seen_ms| now.elapsed_ms < *seen_ms + 2 * SESSION_TIMEOUT_MS);
+        self.duplicates.retain(|_, seen_ms| now.elapsed_ms < *seen_ms + DEREGISTRATION_TIMEOUT_MS);
+
         let registration = Registration {
             address: self.own_address.clone(),
             process: self.process.clone(),
@@ -373,10 +414,11 @@ impl Membership {
             &broker_register(self.instance_id),
             to_json(&registration).as_bytes(),
         ));
+
         for (id, other) in &self.other_brokers {
             if self.is_previous_incarnation(other)
                 || self.duplicates.contains_key(id)
-                || now.elapsed_ms >= other.1 + 2 * SESSION_TIMEOUT_MS
+                || !other.was_seen_within(DEREGISTRATION_TIMEOUT_MS, now)
             {
                 batch.push(&delete_register(&broker_register(*id)));
             }
@@ -400,50 +442,55 @@ impl Membership {
         groups: &Groups,
         now: Now,
     ) -> Vec<WriteBatch> {
-        let is_stable = self.live_instance_ids(now).eq(self.last_live_set.0.iter().copied());
+        let is_stable = self.live_instance_ids(now).eq(self.last_live_ids.iter().copied());
         if self.is_leaving() || is_stable && now.elapsed_ms < self.next_rebalance_ms {
             return Vec::new();
         }
         self.next_rebalance_ms = now.elapsed_ms + REBALANCE_INTERVAL_MS;
         if !is_stable {
-            self.last_live_set = (self.live_instance_ids(now).collect(), now.elapsed_ms);
+            self.last_live_ids = self.live_instance_ids(now).collect();
+            self.stable_since_ms = now.elapsed_ms;
         }
-        let should_take = |(shard, target): &(Shard, i32)| match image.shard_owner(*shard).broker {
-            Some(id) if self.is_previous_instance_id(id) => true,
-            Some(id) if self.is_alive(id, now) => false,
-            _ => *target == self.instance_id,
-        };
-        let taken = self.target_assignment(now).into_iter().filter(should_take);
-        let mut moves: Vec<_> = taken.map(|(shard, _)| (shard, self.instance_id)).collect();
-        if moves.is_empty() && now.elapsed_ms >= self.last_live_set.1 + MIN_STABLE_MS {
-            moves.extend(
-                self.shards_to_hand_over(image, now)
-                    .min_by_key(|(shard, _)| groups.is_rebalancing(*shard)),
-            );
+
+        let mut moves = Vec::new();
+        for (shard, target) in self.target_assignment(now) {
+            let should_take = match image.shard_owner(shard).broker {
+                Some(owner) if self.is_previous_instance_id(owner) => true,
+                Some(owner) if self.is_alive(owner, now) => false,
+                _ => target == self.instance_id,
+            };
+            if should_take {
+                moves.push(ShardMove { shard, target: self.instance_id });
+            }
         }
-        moves.into_iter().map(|(shard, broker)| assign_shard(image, shard, broker)).collect()
+        if moves.is_empty() && now.elapsed_ms >= self.stable_since_ms + MIN_STABLE_MS {
+            let handovers = self.shards_to_hand_over(image, now);
+            moves.extend(handovers.min_by_key(|handover| groups.is_rebalancing(handover.shard)));
+        }
+        moves.into_iter().map(|shard_move| assign_shard(image, shard_move)).collect()
     }
 
-    /// Returns the shards that this broker owns but another should, each with its target broker.
+    /// Returns the moves of the shards that this broker owns but another broker should own.
     fn shards_to_hand_over(
         &self,
         image: &MetadataImage,
         now: Now,
-    ) -> impl Iterator<Item = (Shard, i32)> {
-        self.target_assignment(now).into_iter().filter(|(shard, target)| {
-            *target != self.instance_id
-                && image.shard_owner(*shard).broker == Some(self.instance_id)
+    ) -> impl Iterator<Item = ShardMove> {
+        let targets = self.target_assignment(now).into_iter();
+        targets.map(|(shard, target)| ShardMove { shard, target }).filter(|handover| {
+            handover.target != self.instance_id
+                && image.shard_owner(handover.shard).broker == Some(self.instance_id)
         })
     }
 
-    /// Stops heartbeating. Returns the writes that hand over all shards, and the write that
-    /// deregisters this broker.
-    pub fn leave(&mut self, image: &MetadataImage, now: Now) -> (Vec<WriteBatch>, WriteBatch) {
+    /// Stops heartbeating, and returns the writes with which this broker leaves.
+    pub fn leave(&mut self, image: &MetadataImage, now: Now) -> Departure {
         self.next_heartbeat_ms = u64::MAX;
-        let moves = self
-            .shards_to_hand_over(image, now)
-            .map(|(shard, broker)| assign_shard(image, shard, broker));
-        (moves.collect(), delete_register(&broker_register(self.instance_id)).into())
+        let handovers = self.shards_to_hand_over(image, now);
+        Departure {
+            handovers: handovers.map(|handover| assign_shard(image, handover)).collect(),
+            deregistration: delete_register(&broker_register(self.instance_id)).into(),
+        }
     }
 
     /// Returns whether [`leave`](Self::leave) was called.
@@ -452,20 +499,21 @@ impl Membership {
     }
 
     /// Returns whether a registration belongs to this broker before a restart: it has the same
-    /// node id or address, and no heartbeat since.
-    fn is_previous_incarnation(&self, (address, last_heartbeat_ms): &(BrokerAddress, u64)) -> bool {
+    /// node id or address, and has had no heartbeat since this broker's first.
+    fn is_previous_incarnation(&self, other: &KnownBroker) -> bool {
         let own = &self.own_address;
-        (address.node_id() == own.node_id()
-            || (&address.host, address.port) == (&own.host, own.port))
-            && self.first_heartbeat_ms.is_none_or(|first_ms| *last_heartbeat_ms <= first_ms)
+        let has_same_identity = other.address.node_id() == own.node_id()
+            || other.address.host == own.host && other.address.port == own.port;
+        has_same_identity
+            && self.first_heartbeat_ms.is_none_or(|first_ms| other.last_seen_ms <= first_ms)
     }
 
     /// Restarts the session timeouts of all brokers, after a period in which no heartbeat could
     /// arrive.
     pub fn reset_timeouts(&mut self, now: Now) {
         self.detector.reset(now.elapsed_ms);
-        for (_, last_heartbeat_ms) in self.other_brokers.values_mut() {
-            *last_heartbeat_ms = now.elapsed_ms;
+        for broker in self.other_brokers.values_mut() {
+            broker.last_seen_ms = now.elapsed_ms;
         }
     }
 
@@ -474,9 +522,7 @@ impl Membership {
         let other =
             self.other_brokers.get(&id).filter(|other| !self.is_previous_incarnation(other));
         id == self.instance_id
-            || other.is_some_and(|(_, last_heartbeat_ms)| {
-                now.elapsed_ms < last_heartbeat_ms + SESSION_TIMEOUT_MS
-            })
+            || other.is_some_and(|other| other.was_seen_within(SESSION_TIMEOUT_MS, now))
     }
 
     /// Returns the instance ids of the live brokers.
@@ -494,9 +540,8 @@ impl Membership {
         let this_broker =
             Some((self.instance_id, &self.own_address)).filter(|_| !self.is_leaving());
         let all = self.other_live_brokers(now).chain(this_broker);
-        Shard::assign_to_brokers(
-            &all.map(|(id, address)| (id, address.node_id())).collect::<Vec<_>>(),
-        )
+        let ids: Vec<_> = all.map(|(id, address)| (id, address.node_id())).collect();
+        Shard::assign_to_brokers(&ids)
     }
 
     /// Returns whether this broker is advertised as a partition's leader.
@@ -506,13 +551,19 @@ impl Membership {
         self.other_live_brokers(now).all(|(_, address)| weight(address) <= own_weight)
     }
 
-    /// Returns the listener protocols of this broker and of a live broker whose protocols differ.
-    /// Some clients can reach only one of the two.
-    fn find_listener_mismatch(&self, now: Now) -> Option<[String; 2]> {
-        let own_protocols = self.own_address.format_protocols();
+    /// Warns if a live broker has other listener protocols than this broker. Some clients can then
+    /// reach only one of the two.
+    fn warn_of_listener_mismatch(&self, now: Now) {
+        let protocols = self.own_address.format_protocols();
         let mut others =
             self.other_live_brokers(now).map(|(_, address)| address.format_protocols());
-        others.find(|other| *other != own_protocols).map(|other| [own_protocols, other])
+        if let Some(peer_protocols) = others.find(|other| *other != protocols) {
+            tracing::warn!(
+                protocols,
+                peer_protocols,
+                "brokers have different listener protocols; a client sees only the brokers that offer its protocol"
+            );
+        }
     }
 
     /// Returns the random id of this process.
@@ -527,7 +578,7 @@ impl Membership {
 
     fn other_live_brokers(&self, now: Now) -> impl Iterator<Item = (i32, &BrokerAddress)> {
         let others = self.other_brokers.iter().filter(move |(id, _)| self.is_alive(**id, now));
-        others.map(|(id, (address, _))| (*id, address))
+        others.map(|(id, broker)| (*id, &broker.address))
     }
 
     /// Returns the ids by which clients know the other live brokers.
@@ -624,7 +675,8 @@ mod tests {
         membership.heartbeat_if_due(time_at_ms(20));
         assert_eq!([5, 6].map(|id| membership.is_alive(id, time_at_ms(20))), [false, true]);
         assert_eq!([5, 6].map(|id| membership.is_previous_instance_id(id)), [true, false]);
-        receive_heartbeat(&mut membership, 5, 1, time_at_ms(30)); // Two live brokers now share an address.
+        // After this heartbeat, two live brokers have the same address.
+        receive_heartbeat(&mut membership, 5, 1, time_at_ms(30));
         assert_eq!([5, 6].map(|id| membership.is_alive(id, time_at_ms(30))), [true, true]);
     }
 
@@ -681,7 +733,8 @@ mod tests {
         let mut other = join(1, &engine, now);
         engine.write(&other.heartbeat_if_due(now).unwrap()).unwrap();
         own.apply_register_change(&format!("{BROKER_PREFIX}{}", other.instance_id), &engine, now);
-        assert_eq!([0, CONSOLE_LISTENER].map(|it| own.live_nodes(now, it).len()), [1, 2]);
+        let counts = [0, CONSOLE_LISTENER].map(|listener| own.live_nodes(now, listener).len());
+        assert_eq!(counts, [1, 2]);
     }
 
     /// Otherwise they would push entries to each other that exist in only one of the buckets.

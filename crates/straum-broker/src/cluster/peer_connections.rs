@@ -18,7 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::cluster::handshake::{
-    self, ChannelBinding, ClusterSecret, HandshakeResponse, PeerSession,
+    self, ChannelBinding, ClusterSecret, HandshakeResponse, MAC_BYTES, PeerSession,
 };
 use crate::cluster::tls;
 use crate::metadata::nodes::PeerAddress;
@@ -26,12 +26,27 @@ use crate::metadata::nodes::PeerAddress;
 /// The API key of inter-broker messages. Kafka does not use it.
 pub const PEER_API_KEY: i16 = 0x5354;
 
-/// The version of inter-broker messages. Earlier ones were unauthenticated.
+/// The version of inter-broker messages. Earlier versions were unauthenticated.
 pub const PEER_API_VERSION: i16 = 2;
 
-/// The maximum number of messages queued for one broker, and their total size in bytes. The
-/// replica's largest commit group must fit.
+/// The size of a frame's header, after its length: the API key, the version, the correlation id,
+/// and the length of the client id.
+const FRAME_HEADER_BYTES: usize = 10;
+
+/// The first byte of a [`ControlMessage`].
+const CONTROL_MARKER: u8 = 0;
+
+/// The second byte of a [`ControlMessage::Ping`].
+const PING_KIND: u8 = 0;
+
+/// The second byte of a [`ControlMessage::Halt`].
+const HALT_KIND: u8 = 1;
+
+/// The maximum number of messages queued for one broker.
 const MAX_QUEUED_MESSAGES: usize = 64;
+
+/// The maximum total size of the messages queued for one broker, in bytes. The replica's largest
+/// commit group must fit.
 const MAX_QUEUED_BYTES: usize = 32 << 20;
 
 /// A connection is closed if a message takes this long to send. A paused broker would otherwise
@@ -57,8 +72,12 @@ const INITIAL_RECONNECT_BACKOFF: Duration = Duration::from_millis(1);
 /// A message, shared by all connections that send it.
 type PeerMessage = Arc<[u8]>;
 
-/// A message, and its share of [`MAX_QUEUED_BYTES`].
-type QueuedMessage = (PeerMessage, OwnedSemaphorePermit);
+/// A message that waits to be sent.
+struct QueuedMessage {
+    message: PeerMessage,
+    /// The message's portion of [`MAX_QUEUED_BYTES`].
+    _permit: OwnedSemaphorePermit,
+}
 
 /// The sending end of the queue for one broker.
 struct SendQueue {
@@ -71,7 +90,7 @@ impl SendQueue {
     fn push(&self, message: PeerMessage) {
         let free_bytes = Arc::clone(&self.free_bytes);
         if let Ok(permit) = free_bytes.try_acquire_many_owned(lossless_cast(message.len())) {
-            self.sender.try_send((message, permit)).ok();
+            self.sender.try_send(QueuedMessage { message, _permit: permit }).ok();
         }
     }
 }
@@ -90,22 +109,35 @@ impl ControlMessage {
     fn encode(&self) -> PeerMessage {
         match self {
             Self::Ping(ids) => {
-                [0, 0].into_iter().chain(ids.iter().flat_map(|id| id.to_be_bytes())).collect()
+                let ids = ids.iter().flat_map(|id| id.to_be_bytes());
+                [CONTROL_MARKER, PING_KIND].into_iter().chain(ids).collect()
             }
-            Self::Halt(reason) => [0, 1].into_iter().chain(reason.bytes()).collect(),
+            Self::Halt(reason) => {
+                [CONTROL_MARKER, HALT_KIND].into_iter().chain(reason.bytes()).collect()
+            }
         }
     }
 
     /// Returns `None` for any other kind of message.
     pub fn decode(message: &[u8]) -> Option<Self> {
         match message {
-            [0, 0, ids @ ..] => Some(Self::Ping(
-                ids.as_chunks().0.iter().copied().map(i32::from_be_bytes).collect(),
-            )),
-            [0, 1, reason @ ..] => Some(Self::Halt(String::from_utf8_lossy(reason).into())),
+            [CONTROL_MARKER, PING_KIND, ids @ ..] => {
+                let (ids, _) = ids.as_chunks();
+                Some(Self::Ping(ids.iter().copied().map(i32::from_be_bytes).collect()))
+            }
+            [CONTROL_MARKER, HALT_KIND, reason @ ..] => {
+                Some(Self::Halt(String::from_utf8_lossy(reason).into()))
+            }
             _ => None,
         }
     }
+}
+
+/// A broker to which a connection is kept open.
+struct ConnectedPeer {
+    /// The number by which the replica knows the broker.
+    peer: Peer,
+    queue: SendQueue,
 }
 
 /// The connections to the other brokers, by instance id.
@@ -113,7 +145,7 @@ impl ControlMessage {
 pub(super) struct PeerConnections {
     /// The secret that authenticates all connections.
     secret: Option<ClusterSecret>,
-    by_id: BTreeMap<i32, (Peer, SendQueue)>,
+    by_id: BTreeMap<i32, ConnectedPeer>,
 }
 
 /// The peers that were added and removed.
@@ -128,7 +160,8 @@ impl PeerConnections {
     /// whenever it refuses a connection after having accepted one.
     pub(super) fn update(
         &mut self,
-        (own_id, own_address): (i32, &[u8]),
+        own_id: i32,
+        own_address: &[u8],
         secret: Option<ClusterSecret>,
         peers: &[PeerAddress],
         runtime: &Handle,
@@ -137,15 +170,16 @@ impl PeerConnections {
         let is_retained =
             |id: i32| secret == self.secret && peers.iter().any(|address| address.id == id);
         let removed = self.by_id.extract_if(.., |id, _| !is_retained(*id));
-        let removed = removed.map(|(_, (peer, _))| peer).collect();
+        let removed = removed.map(|(_, connected)| connected.peer).collect();
         self.secret = secret;
+
         let mut added = Vec::new();
         let Some(secret) = secret else { return PeerChanges { added, removed } };
         for address in peers {
             if self.by_id.contains_key(&address.id) {
                 continue;
             }
-            let is_free = |peer: &Peer| self.by_id.values().all(|(used, _)| used != peer);
+            let is_free = |peer: &Peer| self.by_id.values().all(|used| used.peer != *peer);
             let Some(peer) = (0..MAX_PEERS).map(Peer).find(is_free) else { continue };
             let (sender, receiver) = channel(MAX_QUEUED_MESSAGES);
             let connection = PeerConnection {
@@ -156,26 +190,27 @@ impl PeerConnections {
             };
             runtime.spawn(connection.run(receiver, on_refusal.clone()));
             let free_bytes = Arc::new(Semaphore::new(MAX_QUEUED_BYTES));
-            self.by_id.insert(address.id, (peer, SendQueue { sender, free_bytes }));
+            let queue = SendQueue { sender, free_bytes };
+            self.by_id.insert(address.id, ConnectedPeer { peer, queue });
             added.push(peer);
         }
         PeerChanges { added, removed }
     }
 
     pub(super) fn peer(&self, id: i32) -> Option<Peer> {
-        self.by_id.get(&id).map(|(peer, _)| *peer)
+        self.by_id.get(&id).map(|connected| connected.peer)
     }
 
     pub(super) fn broadcast(&self, message: &ControlMessage) {
         let message = message.encode();
-        for (_, queue) in self.by_id.values() {
-            queue.push(Arc::clone(&message));
+        for connected in self.by_id.values() {
+            connected.queue.push(Arc::clone(&message));
         }
     }
 
     pub(super) fn send(&self, peer: Peer, message: PeerMessage) {
-        if let Some((_, queue)) = self.by_id.values().find(|(candidate, _)| *candidate == peer) {
-            queue.push(message);
+        if let Some(connected) = self.by_id.values().find(|connected| connected.peer == peer) {
+            connected.queue.push(message);
         }
     }
 }
@@ -204,11 +239,10 @@ impl PeerConnection {
             match timeout(HANDSHAKE_TIMEOUT, self.connect()).await {
                 Ok(Ok((mut stream, mut session))) => {
                     was_connected = true;
-                    while let Some((message, _permit)) =
-                        next_message(&mut messages, &mut stream).await
-                    {
-                        let mac = session.sign(&message);
-                        let sent = timeout(SEND_TIMEOUT, send_frame(&mut stream, &mac, &message));
+                    while let Some(queued) = next_message(&mut messages, &mut stream).await {
+                        let message = &queued.message;
+                        let mac = session.sign(message);
+                        let sent = timeout(SEND_TIMEOUT, send_frame(&mut stream, &mac, message));
                         if !matches!(sent.await, Ok(Ok(()))) {
                             break;
                         }
@@ -239,7 +273,7 @@ impl PeerConnection {
 }
 
 /// Connects to a broker, authenticates it, and sends the first message, which authenticates this
-/// one. `own_id` is this broker's instance id.
+/// broker. `own_id` is this broker's instance id.
 ///
 /// # Errors
 /// Fails if the broker is unreachable or does not know the secret. There is no timeout.
@@ -253,15 +287,17 @@ pub async fn connect(
     stream.set_nodelay(true)?;
     let (mut stream, binding): (Box<dyn PeerStream>, _) = if peer.has_tls {
         let stream = tls::connect(stream).await?;
-        let binding = tls::channel_binding(stream.get_ref().1);
+        let (_, connection) = stream.get_ref();
+        let binding = tls::channel_binding(connection);
         (Box::new(stream), binding)
     } else {
         (Box::new(stream), ChannelBinding::default())
     };
+
     let hello = handshake::build_hello(own_id, peer.id);
     send_frame(&mut stream, &[], &hello).await?;
     stream.read_u64().await?; // The length, and correlation id 0.
-    let mut response: HandshakeResponse = [0; 64];
+    let mut response = [0; size_of::<HandshakeResponse>()];
     stream.read_exact(&mut response).await?;
     let session = handshake::verify_response(secret, &hello, &response, &binding);
     let mut session = session.ok_or(io::ErrorKind::PermissionDenied)?;
@@ -269,14 +305,15 @@ pub async fn connect(
     Ok((stream, session))
 }
 
-/// Reads the response to a first message that has one.
+/// Reads the response to a first message, if that message is of a kind that has a response.
 ///
 /// # Errors
 /// Fails if the connection ends, or the response is too large.
 pub async fn read_response(stream: &mut impl PeerStream) -> io::Result<Vec<u8>> {
     let length = stream.read_u32().await? as usize;
     stream.read_u32().await?; // Correlation id 0.
-    let length = length.checked_sub(4).filter(|length| *length <= MAX_RESPONSE_BYTES);
+    let length =
+        length.checked_sub(size_of::<u32>()).filter(|length| *length <= MAX_RESPONSE_BYTES);
     let mut response = vec![0; length.ok_or(io::ErrorKind::InvalidData)?];
     stream.read_exact(&mut response).await?;
     Ok(response)
@@ -297,12 +334,12 @@ async fn next_message(
 /// Sends a message framed as a Kafka request: length, API key, version, correlation id 0 and no
 /// client id, followed by the MAC and the message.
 async fn send_frame(stream: &mut impl PeerStream, mac: &[u8], message: &[u8]) -> io::Result<()> {
-    let mut head = BytesMut::with_capacity(46);
-    head.put_u32(lossless_cast(10 + mac.len() + message.len()));
+    let mut head = BytesMut::with_capacity(size_of::<u32>() + FRAME_HEADER_BYTES + MAC_BYTES);
+    head.put_u32(lossless_cast(FRAME_HEADER_BYTES + mac.len() + message.len()));
     head.put_i16(PEER_API_KEY);
     head.put_i16(PEER_API_VERSION);
-    head.put_i32(0);
-    head.put_i16(-1);
+    head.put_i32(0); // The correlation id.
+    head.put_i16(-1); // A null client id.
     head.put_slice(mac);
     stream.write_all_buf(&mut head.chain(message)).await?;
     stream.flush().await // TLS may buffer the end.
@@ -340,7 +377,7 @@ mod tests {
         let port = listener.local_addr().unwrap().port();
         let peers = [PeerAddress { id: 3, host: "127.0.0.1".into(), port, has_tls: false }];
         let mut connections = PeerConnections::default();
-        let changes = connections.update((2, b""), Some(SECRET), &peers, &Handle::current(), drop);
+        let changes = connections.update(2, b"", Some(SECRET), &peers, &Handle::current(), drop);
         let (mut paused, _) = listener.accept().await.unwrap();
         accept_handshake(&mut paused, SECRET).await;
         receive(&mut paused).await;
@@ -348,7 +385,7 @@ mod tests {
         let message: PeerMessage = vec![0; MAX_QUEUED_BYTES / 8].into();
         (0..20).for_each(|_| connections.send(changes.added[0], Arc::clone(&message)));
         assert_eq!(Arc::strong_count(&message), 1 + 8);
-        connections.update((2, b""), Some(SECRET), &[], &Handle::current(), drop);
+        connections.update(2, b"", Some(SECRET), &[], &Handle::current(), drop);
         tokio::time::pause();
         tokio::time::sleep(10 * SEND_TIMEOUT).await;
         assert_eq!(Arc::strong_count(&message), 1);
@@ -360,15 +397,9 @@ mod tests {
         let port = listener.local_addr().unwrap().port();
         let peers = [PeerAddress { id: 3, host: "127.0.0.1".into(), port, has_tls: false }];
         let mut connections = PeerConnections::default();
-        let this_broker = (2, &b"here"[..]);
-        assert!(
-            connections
-                .update(this_broker, None, &peers, &Handle::current(), drop)
-                .added
-                .is_empty()
-        );
-        let changes =
-            connections.update(this_broker, Some(SECRET), &peers, &Handle::current(), drop);
+        let runtime = Handle::current();
+        assert!(connections.update(2, b"here", None, &peers, &runtime, drop).added.is_empty());
+        let changes = connections.update(2, b"here", Some(SECRET), &peers, &runtime, drop);
         connections.send(changes.added[0], b"entry"[..].into());
 
         let (mut impostor, _) = listener.accept().await.unwrap();
@@ -380,8 +411,7 @@ mod tests {
         assert_eq!(session.verify(&receive(&mut broker).await).unwrap(), "here");
         assert_eq!(session.verify(&receive(&mut broker).await).unwrap(), "entry");
 
-        let changes =
-            connections.update(this_broker, Some([9; 32]), &peers, &Handle::current(), drop);
+        let changes = connections.update(2, b"here", Some([9; 32]), &peers, &runtime, drop);
         assert_eq!((changes.removed.len(), changes.added.len()), (1, 1));
         assert_eq!(broker.read(&mut [0]).await.unwrap(), 0);
     }
