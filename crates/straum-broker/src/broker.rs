@@ -68,7 +68,7 @@ pub enum WriteError {
     Conflict,
     /// The write batch was rejected before it reached the journal.
     Rejected(Rejection),
-    /// The write batch would grow the state beyond its share of `--memory`, and was not written.
+    /// The write batch would grow the state beyond its memory allotment, and was not written.
     StateFull,
     /// The write batch would add too many partitions or offsets to a transaction.
     TransactionTooLarge,
@@ -199,7 +199,7 @@ pub struct BrokerOptions {
     pub node_id: Option<i32>,
     /// The memory budget.
     pub memory: MemoryAllotments,
-    /// The supported cluster versions. Only tests differ from the default, to act as a later release.
+    /// The supported cluster versions. Only tests change the default, to act as a later release.
     pub cluster_versions: SupportedVersions,
 }
 
@@ -236,7 +236,7 @@ pub struct Broker {
 /// starts with `-`, which a command line would take for an option.
 fn new_cluster_id() -> String {
     let mut id = Uuid::new_v4().into_bytes();
-    id[0] &= 0x7F;
+    id[0] &= 0x7F; // The first character then is among the first 32 of the alphabet.
     URL_SAFE_NO_PAD.encode(id)
 }
 
@@ -254,21 +254,8 @@ impl Broker {
     ) -> Result<Self, FatalError> {
         let mut broker = Self::new(JournalBackend::Local(Box::new(engine)), options, now)?;
         broker.check_cluster_name()?;
-        let previous = &broker.image.broker_configs().static_configs;
-        // A cluster's brokers need not repeat its options, so the operator of a copy may not know
-        // them. Reverting to the default retention would then delete records.
-        let options = match broker.engine().register(ORIGIN_REGISTER) {
-            Some(_) => broker.image.broker_configs().static_configs_with(&broker.options.configs),
-            None => broker.options.configs.clone(),
-        };
-        if broker.image.cluster_id().is_some() && *previous != options {
-            let previous = to_json(previous);
-            let new = to_json(&options);
-            tracing::info!(%previous, %new, "broker config options have changed");
-            let mut batch = WriteBatch::from(set_register(STATIC_BROKER_CONFIGS, new.as_bytes()));
-            batch.allow_reserve(); // A lower retention may be what empties a full disk.
-            broker.pending_configs = Some(batch);
-        }
+        broker.pending_configs = broker.static_configs_write();
+
         if let Some(mut batch) = broker.bootstrap_write() {
             batch.allow_reserve(); // A broker must start in order to empty its disk.
             broker.local_engine().write(&batch)?;
@@ -284,6 +271,7 @@ impl Broker {
                 ),
             }
         }
+
         loop {
             broker.reconcile_shards();
             broker.check_failure()?;
@@ -291,6 +279,29 @@ impl Broker {
                 return Ok(broker);
             }
         }
+    }
+
+    /// Returns the write that stores a standalone broker's static configs, if they have changed
+    /// since its last start.
+    fn static_configs_write(&self) -> Option<WriteBatch> {
+        let configs = self.image.broker_configs();
+        // If the journal is a copy of a cluster, its operator may not know the cluster's options,
+        // since a cluster's brokers need not repeat them. The stored options therefore remain:
+        // reverting to the default retention would delete records.
+        let options = match self.engine().register(ORIGIN_REGISTER) {
+            Some(_) => configs.static_configs_with(&self.options.configs),
+            None => self.options.configs.clone(),
+        };
+        if self.image.cluster_id().is_none() || configs.static_configs == options {
+            return None;
+        }
+
+        let previous = to_json(&configs.static_configs);
+        let new = to_json(&options);
+        tracing::info!(%previous, %new, "broker config options have changed");
+        let mut batch = WriteBatch::from(set_register(STATIC_BROKER_CONFIGS, new.as_bytes()));
+        batch.allow_reserve(); // A lower retention may be what empties a full disk.
+        Some(batch)
     }
 
     /// Creates a broker that joins the cluster of a cluster journal and advertises `address`.
@@ -307,11 +318,8 @@ impl Broker {
         let process = options.process.clone();
         let versions = options.cluster_versions;
         let membership = Membership::new(address, process, versions, journal.engine(), now);
-        Self::new(
-            JournalBackend::Cluster(Box::new(ClusterState::new(journal, membership))),
-            options,
-            now,
-        )
+        let cluster = Box::new(ClusterState::new(journal, membership));
+        Self::new(JournalBackend::Cluster(cluster), options, now)
     }
 
     fn new(
@@ -319,7 +327,8 @@ impl Broker {
         options: BrokerOptions,
         now: Now,
     ) -> Result<Self, UnreadableRegister> {
-        options.cluster_versions.check(journal.engine())?; // This would explain any other error.
+        // This check comes first, because an unsupported version would explain any other error.
+        options.cluster_versions.check(journal.engine())?;
         Ok(Self {
             serving_since_ms: matches!(journal, JournalBackend::Local(_)).then_some(now.time_ms),
             image: MetadataImage::load(journal.engine(), options.acl_options.clone())?,
@@ -408,9 +417,11 @@ impl Broker {
     }
 
     /// Returns whether a request may have been in a socket during a long pause. Its client has then
-    /// probably retried it at another broker, and it would undo what that client did next.
+    /// probably retried the request at another broker, and running the request here could undo what
+    /// the client did next.
     pub fn may_predate_pause(&self, request: &RequestScope) -> bool {
-        self.resumed_at_ms.is_some_and(|ms| self.waiting_since_ms(request) < ms + SOCKET_DRAIN_MS)
+        self.resumed_at_ms
+            .is_some_and(|resumed_ms| self.waiting_since_ms(request) < resumed_ms + SOCKET_DRAIN_MS)
     }
 
     /// Returns whether a request may have arrived before this broker applied the end of the last
@@ -525,17 +536,18 @@ impl Broker {
     /// Proposes a write batch, which fixes its order in the journal. All writes go through here.
     fn propose(&mut self, batch: &WriteBatch, proposer: ProposalRecipient) {
         // The broker's own writes are bounded by the limits on groups and brokers.
-        let (proposer, admitted) = match proposer {
+        let admitted = match proposer {
             ProposalRecipient::Task(callback) if self.is_redundant(batch) => {
                 return self.confirm_redundant(batch, callback);
             }
-            ProposalRecipient::Task(_) => (proposer, self.admit_growth(batch)),
-            _ => (proposer, Ok(0)),
+            ProposalRecipient::Task(_) => self.admit_growth(batch),
+            _ => Ok(0),
         };
         let growth_bytes = match admitted {
             Ok(growth_bytes) => growth_bytes,
             Err(error) => return self.complete_proposal(proposer, Err(error)),
         };
+
         let result = match &mut self.journal {
             _ if batch.is_empty() => Ok(Vec::new()),
             JournalBackend::Local(engine) => engine.write(batch),
@@ -547,6 +559,8 @@ impl Broker {
                 Err(rejection) => Err(rejection),
             },
         };
+
+        // A proposal that a cluster journal has accepted completes in the event loop instead.
         let result = result.map_err(WriteError::Rejected).and_then(check_conflict);
         if let Ok(outcomes) = &result {
             for outcome in outcomes {
@@ -597,6 +611,7 @@ impl Broker {
             let previous = topic.map(|topic| (topic.id, Arc::clone(&topic.logs)));
             let updated = MetadataImage::update(&mut self.image, self.journal.engine(), register);
             self.failure = self.failure.take().or(updated.err());
+            // A fetch that waits for a deleted topic would otherwise wait until its timeout.
             if let Some((id, logs)) = previous
                 && self.image.topic_by_id(id).is_none()
             {
@@ -673,6 +688,7 @@ impl Broker {
         if self.coordinator.is_loading() {
             self.reconcile_shards();
         }
+
         let register_bytes = self.engine().state_size().group_register_bytes;
         let register_bytes = usize::try_from(register_bytes).unwrap_or(usize::MAX);
         self.coordinator.groups_mut().set_total_register_bytes(register_bytes);
@@ -742,7 +758,7 @@ impl Broker {
         let mut sweep = Some(offset_expiry::ExpirySweep::default());
         let mut jobs = 0;
         while let Some(rest) = sweep.take() {
-            self.run_in_coordinator(|context| sweep = rest.step(context).0);
+            self.run_in_coordinator(|context| sweep = rest.step(context).rest);
             jobs += 1;
         }
         jobs

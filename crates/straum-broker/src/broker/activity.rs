@@ -30,18 +30,25 @@ pub const SAMPLE_INTERVAL_MS: u64 = 10_000;
 /// The time for which samples are retained.
 pub const HISTORY_MS: u64 = 60 * 60 * 1_000;
 
+/// A sample is skipped if the previous sample is more recent than this, in milliseconds.
+const MIN_SAMPLE_INTERVAL_MS: u64 = SAMPLE_INTERVAL_MS / 10;
+
 /// The number of samples in ten minutes.
 const RECENT_SAMPLES: usize = 60;
 
-/// The maximum numbers of topics and of groups in a sample.
+/// The maximum number of topics in a sample.
 const MAX_TOPICS: usize = 100;
+
+/// The maximum number of groups in a sample.
 const MAX_GROUPS: usize = 200;
 
 /// The maximum number of jobs that read lag for a sample: about 200,000 partitions.
 const MAX_LAG_PAGES: usize = 100;
 
-/// The memory for the partitions whose progress is watched, and that of one without its group id.
+/// The memory for the partitions whose progress is watched, in bytes.
 const MAX_WATCHED_BYTES: usize = 1024 * 1024;
+
+/// The memory of a watched partition without its group id, in bytes.
 const WATCHED_PARTITION_BYTES: usize = 96;
 
 /// Produced bytes, produced records, fetched bytes and fetched records.
@@ -79,11 +86,11 @@ impl Traffic {
     }
 }
 
-/// The largest of some nonzero values.
+/// The largest values of a map whose values are not zero.
 #[derive(Debug)]
 struct Largest<K, V> {
     entries: Box<[(K, V)]>,
-    /// Whether no value was left out, so that a missing one is zero.
+    /// Whether no value was left out, so that a missing value is zero.
     is_complete: bool,
 }
 
@@ -123,12 +130,12 @@ pub enum ChartSubject {
     Group(String),
 }
 
-/// One broker's share of a chart's values at one time. `None` is unknown, or not applicable.
+/// One broker's portion of a chart's values at one time. `None` is unknown, or not applicable.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Point {
     /// A multiple of [`SAMPLE_INTERVAL_MS`], in Unix milliseconds.
     pub time_ms: u64,
-    /// The number of live brokers, which is the number of shares.
+    /// The number of live brokers, which is the number of portions.
     pub broker_count: usize,
     /// The traffic in the interval before that time.
     pub traffic: Option<Traffic>,
@@ -149,17 +156,32 @@ pub struct Stall {
     pub partition: i32,
     /// The committed offset, if there is one.
     pub committed_offset: Option<i64>,
-    /// For how long both have been true, at least.
+    /// For at least how long the partition has had lag at this committed offset.
     pub duration_ms: u64,
 }
 
-/// For a group, topic and partition: the committed offset, and the monotonic time at which it was
-/// first seen with lag.
-type Watched = HashMap<(Arc<str>, Arc<str>, i32), (Option<i64>, u64)>;
+/// A partition in which a group has lag.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct WatchedPartition {
+    group: Arc<str>,
+    topic: Arc<str>,
+    partition: i32,
+}
+
+/// The committed offset of a watched partition.
+#[derive(Clone, Copy, Debug)]
+struct Progress {
+    committed_offset: Option<i64>,
+    /// The monotonic time at which the partition was first seen with lag at this offset.
+    since_ms: u64,
+}
+
+type Watched = HashMap<WatchedPartition, Progress>;
 
 /// The result of reading the lag of the groups that this broker coordinates.
 #[derive(Debug, Default)]
 struct LagReading {
+    /// The total lag, by the hash of the group id.
     by_group: HashMap<u64, u64>,
     watched: Watched,
     watched_bytes: usize,
@@ -175,9 +197,10 @@ struct State {
     watched: Arc<Watched>,
     /// Whether the last sample could not watch every lagging partition.
     has_unwatched: bool,
-    /// The epochs of the shards when lag was last read, and the monotonic time of the first reading
-    /// with those. A group that changes its coordinator is watched again.
+    /// The epochs of the shards when lag was last read.
     shard_epochs: Vec<RegisterVersion>,
+    /// The monotonic time of the first reading with these epochs. When a group changes its
+    /// coordinator, the new coordinator has to start watching it from the beginning.
     watched_since_ms: u64,
 }
 
@@ -185,7 +208,7 @@ fn shard_epochs(image: &MetadataImage) -> Vec<RegisterVersion> {
     Shard::all().map(|shard| image.shard_owner(shard).epoch).collect()
 }
 
-/// The recent samples of a broker. Clones share them.
+/// The recent samples of a broker. Clones refer to the same samples.
 #[derive(Clone, Debug)]
 pub struct Activity {
     state: Arc<Mutex<State>>,
@@ -219,7 +242,7 @@ impl Activity {
     /// Takes a sample, unless the broker is stale or has just taken one.
     pub async fn sample(&self, broker: &BrokerHandle, metrics: &Metrics, now: Now) {
         let elapsed_ms = now.elapsed_ms.saturating_sub(self.state().sampled_at_ms);
-        let Some(image) = broker.fresh_image().filter(|_| elapsed_ms >= SAMPLE_INTERVAL_MS / 10)
+        let Some(image) = broker.fresh_image().filter(|_| elapsed_ms >= MIN_SAMPLE_INTERVAL_MS)
         else {
             return;
         };
@@ -228,21 +251,22 @@ impl Activity {
         let lag = self.read_lag(broker, now).await;
 
         let mut state = self.state();
+        let nearest_interval = (now.time_ms + SAMPLE_INTERVAL_MS / 2) / SAMPLE_INTERVAL_MS;
+        let topic_traffic = topics.iter().map(|(_, traffic)| *traffic);
         let totals = Point {
-            time_ms: (now.time_ms + SAMPLE_INTERVAL_MS / 2) / SAMPLE_INTERVAL_MS
-                * SAMPLE_INTERVAL_MS,
+            time_ms: nearest_interval * SAMPLE_INTERVAL_MS,
             broker_count: 1 + broker.leaders().map_or(0, |leaders| leaders.peer_ids.len()),
-            traffic: Some(topics.iter().fold(Traffic::default(), |sum, (_, it)| sum.merge(*it))),
+            traffic: Some(topic_traffic.fold(Traffic::default(), Traffic::merge)),
             latencies: Some(latencies.since(&state.latencies)),
-            lag: lag
-                .as_ref()
-                .map(|lag| lag.by_group.values().copied().fold(0, u64::saturating_add)),
+            lag: lag.as_ref().map(LagReading::total_lag),
         };
+
         state.sampled_at_ms = now.elapsed_ms;
         state.latencies = latencies;
         state.has_unwatched = lag.as_ref().is_none_or(|lag| lag.watched_bytes > MAX_WATCHED_BYTES);
-        let (by_group, watched) = lag.map(|lag| (lag.by_group, lag.watched)).unzip();
-        if let Some(watched) = watched {
+        let mut groups = None;
+        if let Some(LagReading { by_group, watched, .. }) = lag {
+            groups = Some(Largest::new(Vec::from_iter(by_group), MAX_GROUPS, |lag| *lag));
             state.watched = Arc::new(watched);
             let epochs = shard_epochs(&image);
             if state.shard_epochs != epochs {
@@ -250,9 +274,8 @@ impl Activity {
                 state.watched_since_ms = now.elapsed_ms;
             }
         }
-        let groups =
-            by_group.map(|lags| Largest::new(Vec::from_iter(lags), MAX_GROUPS, |lag| *lag));
-        // The clock may have gone back.
+
+        // Samples in the future are dropped too, since the clock may have gone back.
         let retained = totals.time_ms.saturating_sub(HISTORY_MS)..totals.time_ms;
         state.samples.retain(|sample| retained.contains(&sample.totals.time_ms));
         let topics = Largest::new(topics, MAX_TOPICS, Traffic::bytes);
@@ -274,7 +297,9 @@ impl Activity {
 
     /// Returns `None` if some groups have no coordinator, or there are too many partitions.
     async fn read_lag(&self, broker: &BrokerHandle, now: Now) -> Option<LagReading> {
-        broker.read_local(Broker::has_all_coordinators).await.ok()?.then_some(())?;
+        if !broker.read_local(Broker::has_all_coordinators).await.ok()? {
+            return None;
+        }
         let earlier = Arc::clone(&self.state().watched);
         let mut reading = LagReading::default();
         let mut scan = LagScan::default();
@@ -293,7 +318,7 @@ impl Activity {
         None
     }
 
-    /// Returns this broker's share of a chart, oldest first.
+    /// Returns this broker's portion of a chart, oldest first.
     pub fn points(&self, subject: &ChartSubject, image: &MetadataImage) -> Vec<Point> {
         let to_point = |Sample { totals, topics, groups }: &Sample| {
             let empty = Point { traffic: None, latencies: None, lag: None, ..*totals };
@@ -326,7 +351,8 @@ impl Activity {
     /// Returns the most brokers that were live at once in the last ten minutes.
     pub fn recent_broker_count(&self) -> Option<usize> {
         let state = self.state();
-        state.samples.iter().rev().take(RECENT_SAMPLES).map(|it| it.totals.broker_count).max()
+        let recent = state.samples.iter().rev().take(RECENT_SAMPLES);
+        recent.map(|sample| sample.totals.broker_count).max()
     }
 
     /// Returns for how long this broker has watched all the groups that it now coordinates.
@@ -342,29 +368,34 @@ impl Activity {
     pub fn stalls(&self) -> (Vec<Stall>, bool) {
         let state = self.state();
         let lasting =
-            state.watched.iter().filter(|(_, (_, since_ms))| *since_ms < state.sampled_at_ms);
-        let stalls =
-            lasting.map(|((group, topic, partition), (committed_offset, since_ms))| Stall {
-                group: group.to_string(),
-                topic: topic.to_string(),
-                partition: *partition,
-                committed_offset: *committed_offset,
-                duration_ms: state.sampled_at_ms - since_ms,
-            });
+            state.watched.iter().filter(|(_, progress)| progress.since_ms < state.sampled_at_ms);
+        let stalls = lasting.map(|(watched, progress)| Stall {
+            group: watched.group.to_string(),
+            topic: watched.topic.to_string(),
+            partition: watched.partition,
+            committed_offset: progress.committed_offset,
+            duration_ms: state.sampled_at_ms - progress.since_ms,
+        });
         (stalls.collect(), !state.has_unwatched)
     }
 }
 
 impl LagReading {
-    /// Watches a lagging partition that has a consumer. It stays watched without one, because a
-    /// record that crashes its consumer causes one rebalance after another.
+    fn total_lag(&self) -> u64 {
+        self.by_group.values().copied().fold(0, u64::saturating_add)
+    }
+
+    /// Watches a lagging partition that has a consumer. The partition stays watched if it loses its
+    /// consumer, because a record that crashes its consumer causes one rebalance after another.
     fn watch(&mut self, lag: PartitionLag, earlier: &Watched, now: Now) {
         let PartitionLag { group, topic, partition, committed_offset, is_assigned, .. } = lag;
-        let committed_offset = committed_offset.filter(|offset| *offset >= 0); // As clients do.
+        // Clients, too, treat a negative offset as no commit.
+        let committed_offset = committed_offset.filter(|offset| *offset >= 0);
         let bytes = WATCHED_PARTITION_BYTES + group.len();
-        let key = (group, topic, partition);
-        let unchanged = earlier.get(&key).filter(|(offset, _)| *offset == committed_offset);
-        let first_seen = is_assigned.then_some((committed_offset, now.elapsed_ms));
+        let key = WatchedPartition { group, topic, partition };
+        let unchanged = earlier.get(&key).filter(|seen| seen.committed_offset == committed_offset);
+        let first_seen =
+            is_assigned.then_some(Progress { committed_offset, since_ms: now.elapsed_ms });
         let Some(entry) = unchanged.copied().or(first_seen) else { return };
         self.watched_bytes += bytes;
         if self.watched_bytes <= MAX_WATCHED_BYTES {
@@ -379,7 +410,7 @@ mod tests {
 
     #[test]
     fn value_that_was_left_out_is_unknown_and_not_zero() {
-        let largest = |limit| Largest::new(vec![('a', 1), ('b', 3), ('c', 2)], limit, |it| *it);
+        let largest = |limit| Largest::new(vec![('a', 1), ('b', 3), ('c', 2)], limit, |size| *size);
         let values = |limit| ['a', 'b', 'c', 'd'].map(|key| largest(limit).get(&key));
         assert_eq!(values(3), [Some(1), Some(3), Some(2), Some(0)]);
         assert_eq!(values(2), [None, Some(3), Some(2), None]);

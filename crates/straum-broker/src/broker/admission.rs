@@ -1,6 +1,7 @@
-//! Decides whether a client's write batch reaches the journal. One that would grow the state beyond
-//! its share of `--memory` is rejected, and one that repeats offset commits is not written. Neither
-//! changes the effect of a command, so brokers with different budgets still agree on the state.
+//! Decides whether a client's write batch reaches the journal. A write batch that would grow the
+//! state beyond its allotment of `--memory` is rejected, and a write batch that only repeats offset
+//! commits is not written. Neither decision changes the effect of a command, so brokers with
+//! different budgets still agree on the state.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -27,6 +28,9 @@ const RATION_DIVISORS: [u64; 2] = [4, 16];
 /// may have been deleted.
 const RATION_HALF_LIFE_MS: u64 = 60_000;
 
+/// The reserve is low when less than this fraction of it is free.
+const LOW_RESERVE_DIVISOR: u64 = 4;
+
 /// Open transactions need no rations while together they take at most this fraction of the limit.
 const TRANSACTIONS_DIVISOR: u64 = 16;
 
@@ -34,7 +38,8 @@ const TRANSACTIONS_DIVISOR: u64 = 16;
 /// stops the client that has filled the state.
 const OPERATOR_DIVISOR: u64 = 64;
 
-/// The maximum number of partitions of a transaction, and of its offsets. It ends in one step.
+/// The maximum number of partitions of a transaction, and of its offsets. The broker's thread ends
+/// a transaction in one step.
 const MAX_TRANSACTION_ITEMS: usize = 12_000;
 
 /// The maximum memory of a transaction, in bytes. A snapshot holds several copies of it at once.
@@ -43,13 +48,19 @@ const MAX_TRANSACTION_BYTES: u64 = 16 << 20;
 /// The minimum interval between warnings, in milliseconds.
 const WARNING_INTERVAL_MS: u64 = 10_000;
 
-/// A repeated offset commit is written once the stored one is older than this fraction of
+/// A repeated offset commit is written once the stored commit is older than this fraction of
 /// `offsets.retention.minutes`.
 const REFRESH_DIVISOR: u64 = 100;
 
-/// While this many bytes of repeated offset commits wait for a read barrier, further ones are
+/// While this many bytes of repeated offset commits wait for a read barrier, further commits are
 /// written, and so count toward the journal's limit.
 const MAX_UNCONFIRMED_BYTES: usize = 4 << 20;
+
+/// The number of bits of a [`group_bucket`].
+const GROUP_BUCKET_BITS: u32 = 14;
+
+/// The hashes of a user and of its client id, as in [`WriteBatch::sender`]. Each has a ration.
+type Sender = [u64; 2];
 
 /// What admission remembers of earlier write batches.
 #[derive(Debug, Default)]
@@ -69,8 +80,7 @@ pub(super) struct Admission {
 #[derive(Debug, Default)]
 struct Reserve {
     rations: HashMap<u64, Ration>,
-    /// The number of a producer's latest transaction, and what a sender has paid for it in bytes.
-    deposits: HashMap<(u64, [u64; 2]), (u64, u64)>,
+    deposits: HashMap<Depositor, Deposit>,
     operator_bytes: u64,
     /// The current time, in half-lives since the Unix epoch.
     period: u64,
@@ -83,12 +93,29 @@ struct Ration {
     was_rejected: bool,
 }
 
+/// A sender that has paid for a producer's transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Depositor {
+    producer_id: u64,
+    sender: Sender,
+}
+
+/// What a sender has paid for a producer's latest transaction.
+#[derive(Clone, Copy, Debug)]
+struct Deposit {
+    transaction_number: u64,
+    bytes: u64,
+}
+
 impl Reserve {
-    /// Halves the used rations once per period. A sender that keeps asking for more is not forgiven,
-    /// and nobody is if `is_low`, so that waiting cannot win the whole reserve.
+    /// Halves the used rations once per period. A sender that keeps asking for more is not
+    /// forgiven, and no sender is forgiven while the reserve `is_low`, so that waiting cannot win
+    /// the whole reserve.
     fn decay(&mut self, now_ms: u64, is_low: bool) {
         let period = now_ms / RATION_HALF_LIFE_MS;
-        let periods = period.saturating_sub(mem::replace(&mut self.period, period)).min(63);
+        let previous_period = mem::replace(&mut self.period, period);
+        let max_shift = u64::from(u64::BITS - 1);
+        let periods = period.saturating_sub(previous_period).min(max_shift);
         if periods == 0 || is_low {
             return;
         }
@@ -96,58 +123,74 @@ impl Reserve {
             ration.used_bytes >>= periods - u64::from(mem::take(&mut ration.was_rejected));
             ration.used_bytes > 0
         });
-        self.deposits.retain(|_, (_, bytes)| {
-            *bytes >>= periods;
-            *bytes > 0
+        self.deposits.retain(|_, deposit| {
+            deposit.bytes >>= periods;
+            deposit.bytes > 0
         });
     }
 
-    /// Charges a sender's rations if they have room. It gets back what it pays for a transaction
-    /// when its next one begins.
+    /// Returns the bytes that a sender has paid for a transaction before `transaction_number`, and
+    /// forgets that deposit.
+    fn take_refund(&mut self, depositor: Depositor, transaction_number: u64) -> u64 {
+        match self.deposits.entry(depositor) {
+            Entry::Occupied(ended) if ended.get().transaction_number != transaction_number => {
+                ended.remove().bytes
+            }
+            _ => 0,
+        }
+    }
+
+    /// Charges a sender's rations if the growth fits in both, and returns whether it does. The
+    /// sender gets back what it pays for a transaction when its next transaction begins.
     fn charge(
         &mut self,
-        sender: [u64; 2],
+        sender: Sender,
         lasting_bytes: u64,
         temporary: TransactionGrowth,
         free_bytes: u64,
     ) -> bool {
-        let deposit = temporary.transaction.map(|open| ((open.producer_id, sender), open.number));
-        let refund_bytes = deposit.and_then(|(key, number)| match self.deposits.entry(key) {
-            Entry::Occupied(ended) if ended.get().0 != number => Some(ended.remove().1),
-            _ => None,
-        });
+        let mut refund_bytes = 0;
+        if let Some(open) = temporary.transaction {
+            let depositor = Depositor { producer_id: open.producer_id, sender };
+            refund_bytes = self.take_refund(depositor, open.number);
+        }
+
         let growth_bytes = lasting_bytes + temporary.bytes;
         let mut fits = true;
         for (key, divisor) in sender.into_iter().zip(RATION_DIVISORS) {
             let mut unused = Ration::default();
             let ration = self.rations.get_mut(&key).unwrap_or(&mut unused);
-            ration.used_bytes = ration.used_bytes.saturating_sub(refund_bytes.unwrap_or(0));
+            ration.used_bytes = ration.used_bytes.saturating_sub(refund_bytes);
             let is_rejected = ration.used_bytes + growth_bytes > free_bytes / divisor;
             ration.was_rejected |= is_rejected;
             fits &= !is_rejected;
         }
-        if fits {
-            for key in sender {
-                self.rations.entry(key).or_default().used_bytes += growth_bytes;
-            }
-            if let Some((key, number)) = deposit {
-                self.deposits.entry(key).or_insert((number, 0)).1 += temporary.bytes;
-            }
+        if !fits {
+            return false;
         }
-        fits
+
+        for key in sender {
+            self.rations.entry(key).or_default().used_bytes += growth_bytes;
+        }
+        if let Some(open) = temporary.transaction {
+            let depositor = Depositor { producer_id: open.producer_id, sender };
+            let unpaid = Deposit { transaction_number: open.number, bytes: 0 };
+            self.deposits.entry(depositor).or_insert(unpaid).bytes += temporary.bytes;
+        }
+        true
     }
 }
 
 fn changes_only_quotas_or_acls(batch: &WriteBatch) -> bool {
     batch.commands().all(|command| {
-        matches!(command, Command::SetRegister { name, .. }
-            if name == QUOTAS_VERSION || name.starts_with(QUOTA_PREFIX) || name.starts_with(ACL_PREFIX))
+        let Command::SetRegister { name, .. } = command else { return false };
+        name == QUOTAS_VERSION || name.starts_with(QUOTA_PREFIX) || name.starts_with(ACL_PREFIX)
     })
 }
 
 /// Hashes a group id into a range that bounds memory. A collision only causes a needless write.
 fn group_bucket(group: &str) -> u16 {
-    (FixedState::default().hash_one(group) >> 50) as u16
+    (FixedState::default().hash_one(group) >> (u64::BITS - GROUP_BUCKET_BITS)) as u16
 }
 
 impl Admission {
@@ -173,25 +216,27 @@ impl Admission {
 
 impl Broker {
     /// Returns the estimated memory of the engine's state and the metadata image, in bytes. The
-    /// registers of groups count against the groups' share instead.
+    /// registers of groups count against the groups' allotment instead.
     pub fn state_bytes(&self) -> u64 {
         let size = self.engine().state_size();
         size.bytes - size.group_register_bytes + self.image.memory_bytes()
     }
 
-    /// Returns the limit of [`state_bytes`](Self::state_bytes): the state's share of `--memory`.
+    /// Returns the limit of [`state_bytes`](Self::state_bytes): the state's memory allotment.
     pub fn state_limit_bytes(&self) -> u64 {
         self.options.memory.state_bytes as u64
     }
 
-    /// Returns by how many bytes a write batch grows the state at most, if there is room for that.
-    /// The other brokers may be admitting as much, so what is not applied counts once per broker.
+    /// Returns by how many bytes a write batch grows the state at most, if that growth fits. Each
+    /// other broker may be admitting as much, so growth that is not applied yet counts once per
+    /// broker.
     pub(super) fn admit_growth(&mut self, batch: &WriteBatch) -> Result<u64, WriteError> {
         let brokers = self.membership().map_or(1, Membership::broker_count) as u64;
         let in_flight_bytes = brokers * self.admission.in_flight_bytes;
         let limit_bytes = self.state_limit_bytes();
         let used_bytes = self.state_bytes() + in_flight_bytes;
         let transaction_bytes = self.engine().state_size().open_transaction_bytes;
+
         // Far from the limits, Produce does not pay for looking up its producers.
         let max_bytes = batch.len() as u64 * StateSize::MAX_APPEND_GROWTH_BYTES;
         let max_items = transaction_bytes / StateSize::MIN_TRANSACTION_ITEM_BYTES;
@@ -201,15 +246,10 @@ impl Broker {
         {
             return Ok(max_bytes);
         }
+
         let engine = self.engine();
         let mut temporary = engine.transaction_growth(batch);
-        let exceeds_limit = |open_bytes| open_bytes + temporary.bytes > MAX_TRANSACTION_BYTES;
-        let is_too_large = temporary.bytes > 0
-            && exceeds_limit(transaction_bytes)
-            && exceeds_limit(
-                temporary.transaction.map_or(0, |open| engine.transaction_bytes(open.producer_id)),
-            );
-        if is_too_large || temporary.item_count > MAX_TRANSACTION_ITEMS {
+        if self.is_transaction_too_large(&temporary, transaction_bytes) {
             return Err(WriteError::TransactionTooLarge);
         }
         let growth = |command: Command<'_>| match command {
@@ -220,19 +260,22 @@ impl Broker {
         let growth_bytes = lasting_bytes + temporary.bytes;
         let lasting_bytes = brokers * lasting_bytes;
         temporary.bytes *= brokers;
+
         let reserve = &mut self.admission.reserve;
         let reserve_bytes = limit_bytes / RESERVE_DIVISOR;
         if used_bytes + brokers * growth_bytes <= limit_bytes - reserve_bytes {
             *reserve = Reserve::default();
             return Ok(growth_bytes);
         }
+
+        // The write batch needs the reserve, so its sender must pay with its rations.
         if transaction_bytes + in_flight_bytes + temporary.bytes
             <= limit_bytes / TRANSACTIONS_DIVISOR
         {
             temporary = TransactionGrowth::default();
         }
         let free_bytes = limit_bytes.saturating_sub(used_bytes);
-        reserve.decay(self.now.time_ms, free_bytes < reserve_bytes / 4);
+        reserve.decay(self.now.time_ms, free_bytes < reserve_bytes / LOW_RESERVE_DIVISOR);
         if lasting_bytes + temporary.bytes == 0
             || reserve.charge(batch.sender, lasting_bytes, temporary, free_bytes)
         {
@@ -244,21 +287,41 @@ impl Broker {
             reserve.operator_bytes += growth_bytes;
             return Ok(growth_bytes);
         }
-        if self.now.elapsed_ms >= self.admission.next_warning_ms {
-            self.admission.next_warning_ms = self.now.elapsed_ms + WARNING_INTERVAL_MS;
-            let StateSize { producers, transactional_ids, committed_offsets, .. } =
-                self.engine().state_size();
-            tracing::warn!(
-                used_bytes,
-                limit_bytes,
-                growth_bytes,
-                producers,
-                transactional_ids,
-                committed_offsets,
-                "rejecting writes that add state; raise --memory, or delete unused topics and groups"
-            );
-        }
+
+        self.warn_of_full_state(used_bytes, growth_bytes);
         Err(WriteError::StateFull)
+    }
+
+    /// Returns whether a transaction would exceed a limit after `growth`. `total_bytes` is the
+    /// memory of all open transactions, which usually saves looking up this transaction's.
+    fn is_transaction_too_large(&self, growth: &TransactionGrowth, total_bytes: u64) -> bool {
+        let exceeds_limit = |open_bytes| open_bytes + growth.bytes > MAX_TRANSACTION_BYTES;
+        let own_bytes = || match growth.transaction {
+            Some(open) => self.engine().transaction_bytes(open.producer_id),
+            None => 0,
+        };
+        growth.bytes > 0 && exceeds_limit(total_bytes) && exceeds_limit(own_bytes())
+            || growth.item_count > MAX_TRANSACTION_ITEMS
+    }
+
+    /// Logs that a write was rejected, at most once per [`WARNING_INTERVAL_MS`].
+    fn warn_of_full_state(&mut self, used_bytes: u64, growth_bytes: u64) {
+        if self.now.elapsed_ms < self.admission.next_warning_ms {
+            return;
+        }
+        self.admission.next_warning_ms = self.now.elapsed_ms + WARNING_INTERVAL_MS;
+        let limit_bytes = self.state_limit_bytes();
+        let StateSize { producers, transactional_ids, committed_offsets, .. } =
+            self.engine().state_size();
+        tracing::warn!(
+            used_bytes,
+            limit_bytes,
+            growth_bytes,
+            producers,
+            transactional_ids,
+            committed_offsets,
+            "rejecting writes that add state; raise --memory, or delete unused topics and groups"
+        );
     }
 
     /// Returns whether a write batch repeats recent offset commits, and no earlier write that could
@@ -270,8 +333,9 @@ impl Broker {
             return false;
         }
         let refresh_ms = self.image.broker_configs().offsets_retention_ms() / REFRESH_DIVISOR;
+        let may_change = |group| self.admission.may_have_offset_write_in_flight(group);
         self.engine().repeats_offset_commits(batch, self.now.time_ms.saturating_sub(refresh_ms))
-            && !batch.target_groups().any(|it| self.admission.may_have_offset_write_in_flight(it))
+            && !batch.target_groups().any(may_change)
     }
 
     /// Completes a [redundant](Self::is_redundant) write batch as a linearizable read. It succeeds
@@ -285,7 +349,8 @@ impl Broker {
         let JournalBackend::Cluster(cluster) = &mut self.journal else {
             return self.completions.push(Box::new(move || callback(Ok(outcomes))));
         };
-        let (batch, pinned) = (batch.clone(), self.admission.unconfirmed.track(batch.size_bytes()));
+        let pinned = self.admission.unconfirmed.track(batch.size_bytes());
+        let batch = batch.clone();
         let confirm = move |broker: Result<&Self, BrokerError>| -> CompletionCallback {
             drop(pinned);
             let result = match broker {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Select, TryRecvError};
+use straum_engine::replica::AppliedChanges;
 use straum_engine::{Now, RequestToken, system};
 use tokio::time::Instant;
 
@@ -17,7 +18,7 @@ use crate::broker::{
     check_conflict, run_completions,
 };
 use crate::cluster::history::JournalError;
-use crate::cluster::journal::{ClusterJournal, JournalProgress};
+use crate::cluster::journal::{ClusterJournal, CompletedProposal, JournalProgress};
 use crate::cluster::membership::Membership;
 use crate::cluster::peer_connections::ControlMessage;
 use crate::metadata::registers::{BROKER_PREFIX, CLUSTER_ID, COORDINATOR_PREFIX, PEER_SECRET};
@@ -46,16 +47,30 @@ const STALE_READ_TIMEOUT_MS: u64 = 1_750;
 pub(super) type PendingRead =
     Box<dyn FnOnce(Result<&Broker, BrokerError>) -> CompletionCallback + Send>;
 
+/// A read that waits for its barrier, and since when, in milliseconds of the monotonic clock.
+struct WaitingRead {
+    read: PendingRead,
+    since_ms: u64,
+}
+
+/// The heartbeats, evictions and shard moves that were proposed together.
+#[derive(Clone, Copy)]
+struct MaintenanceRound {
+    last_proposal: RequestToken,
+    /// In milliseconds of the monotonic clock.
+    proposed_at_ms: u64,
+}
+
 /// The state that only a clustered [`Broker`] has. Times are monotonic, in milliseconds.
 pub(super) struct ClusterState {
     pub(super) journal: ClusterJournal,
     pub(super) membership: Membership,
     /// The proposals in flight.
     proposals: BTreeMap<RequestToken, ProposalRecipient>,
-    /// The last proposal of the maintenance round in flight, and when it was proposed.
-    maintenance: Option<(RequestToken, u64)>,
-    /// The reads that wait for a barrier, each with its start time.
-    reads: BTreeMap<RequestToken, (u64, PendingRead)>,
+    /// The maintenance round in flight.
+    maintenance: Option<MaintenanceRound>,
+    /// The reads, by the barrier that they wait for.
+    reads: BTreeMap<RequestToken, WaitingRead>,
     /// Whether the broker has caught up with a bootstrapped journal. Until then it runs no jobs.
     is_ready: bool,
     is_stale: bool,
@@ -63,14 +78,12 @@ pub(super) struct ClusterState {
 
 impl ClusterState {
     pub(super) fn new(journal: ClusterJournal, membership: Membership) -> Self {
-        let proposals = BTreeMap::new();
-        let reads = BTreeMap::new();
         Self {
             journal,
             membership,
-            proposals,
+            proposals: BTreeMap::new(),
             maintenance: None,
-            reads,
+            reads: BTreeMap::new(),
             is_ready: false,
             is_stale: false,
         }
@@ -84,14 +97,16 @@ impl ClusterState {
         now: Now,
     ) {
         if matches!(proposer, ProposalRecipient::Maintenance) {
-            self.maintenance = Some((token, now.elapsed_ms));
+            self.maintenance =
+                Some(MaintenanceRound { last_proposal: token, proposed_at_ms: now.elapsed_ms });
         }
         self.proposals.insert(token, proposer);
     }
 
     /// Runs a read once everything that is in the journal now has been applied.
     pub(super) fn read_after_barrier(&mut self, read: PendingRead, now: Now) {
-        self.reads.insert(self.journal.read_barrier(), (now.elapsed_ms, read));
+        let barrier = self.journal.read_barrier();
+        self.reads.insert(barrier, WaitingRead { read, since_ms: now.elapsed_ms });
     }
 
     /// Returns whether this broker should coordinate a shard that has this owner.
@@ -137,12 +152,18 @@ impl ClusterState {
     }
 }
 
+/// Returns whether a register whose name starts with `prefix` has changed.
+fn changes_register(applied: &AppliedChanges, prefix: &str) -> bool {
+    applied.registers.iter().any(|register| register.starts_with(prefix))
+}
+
 /// The event loop of a clustered broker.
 pub struct ClusterLoop {
     broker: Broker,
     mailbox: Mailbox,
     last_poll_ms: u64,
-    /// The most by which a journal entry was ahead of this broker's time. Its own entries are not.
+    /// The most by which the time of a journal entry has been ahead of this broker's time. Only
+    /// the entries of other brokers can be ahead.
     journal_lead_ms: u64,
 }
 
@@ -150,7 +171,8 @@ impl ClusterLoop {
     pub(super) fn new(broker: Broker, mailbox: Mailbox) -> Self {
         let now = broker.now;
         let mut event_loop = Self { broker, mailbox, last_poll_ms: 0, journal_lead_ms: 0 };
-        event_loop.cluster().update_peer_connections(now); // Peers then push new entries during catch-up.
+        // Once connected, peers push their new entries while this broker catches up.
+        event_loop.cluster().update_peer_connections(now);
         event_loop
     }
 
@@ -188,9 +210,10 @@ impl ClusterLoop {
         Ok(())
     }
 
-    /// The monotonic clock stops while a host is suspended, and the other brokers would expire what
-    /// this one dates in the past. Either clock alone may have jumped, so the time advances only as
-    /// far as both the wall clock and the journal have.
+    /// Advances the broker's time after its host was suspended. The monotonic clock stops during a
+    /// suspension, so this broker would date its writes in the past, and other brokers would expire
+    /// them. Either the wall clock or the journal's time alone may have jumped, so the time
+    /// advances only as far as both have.
     fn catch_up_after_suspension(&mut self, now: Now) {
         let broker = &mut self.broker;
         let lead_ms = |time_ms: u64| time_ms.saturating_sub(broker.now.time_ms);
@@ -216,22 +239,16 @@ impl ClusterLoop {
         // No job may run after a pause that only the next iteration will notice.
         let latest_deadline = Instant::now() + Duration::from_millis(MAX_PAUSE_MS);
         self.handle_events()?;
-        let pause_ms = now.elapsed_ms.saturating_sub(self.broker.now.elapsed_ms);
-        self.cluster().membership.record_pause(pause_ms);
-        // Only the wall clock shows a suspension. At startup, the last reading is the storage's.
-        let may_have_been_suspended = self.cluster().is_ready
-            && now.time_ms.saturating_sub(self.broker.wall_clock_ms) >= MAX_PAUSE_MS;
-        if pause_ms >= MAX_PAUSE_MS || may_have_been_suspended {
-            self.cluster().membership.reset_timeouts(now);
-            self.broker.resumed_at_ms = Some(self.broker.now.time_ms + pause_ms);
-        }
+        self.detect_pause(now);
         // After a pause, a stale broker must stop coordinating before any session expires.
         self.detect_outage(now);
+
         let started_at = self.mailbox.jobs.timer.start();
         self.broker.set_time(now);
         self.catch_up_after_suspension(now);
         self.apply_progress()?;
         self.mailbox.jobs.timer.stop(started_at, "group timers");
+
         let deadline = latest_deadline.min(Instant::now() + MAX_ITERATION_TIME);
         while self.cluster().is_ready && Instant::now() < deadline {
             if !self.mailbox.jobs.poll() {
@@ -244,11 +261,26 @@ impl ClusterLoop {
             self.mailbox.jobs.run_next(&mut self.broker);
             self.handle_events()?;
         }
+
         let started_at = self.mailbox.jobs.timer.start();
         self.run_maintenance();
         self.apply_progress()?;
         self.mailbox.jobs.timer.stop(started_at, "cluster maintenance");
         Ok(true)
+    }
+
+    /// Notices that the process was paused or its host suspended since the last iteration, so that
+    /// the silence of other brokers in that time is not held against them.
+    fn detect_pause(&mut self, now: Now) {
+        let pause_ms = now.elapsed_ms.saturating_sub(self.broker.now.elapsed_ms);
+        self.cluster().membership.record_pause(pause_ms);
+        // Only the wall clock shows a suspension. At startup, the last reading is the storage's.
+        let may_have_been_suspended = self.cluster().is_ready
+            && now.time_ms.saturating_sub(self.broker.wall_clock_ms) >= MAX_PAUSE_MS;
+        if pause_ms >= MAX_PAUSE_MS || may_have_been_suspended {
+            self.cluster().membership.reset_timeouts(now);
+            self.broker.resumed_at_ms = Some(self.broker.now.time_ms + pause_ms);
+        }
     }
 
     /// Returns how long the loop may sleep if no job or event arrives.
@@ -280,56 +312,29 @@ impl ClusterLoop {
     fn apply_progress(&mut self) -> Result<(), FatalError> {
         let progress = self.cluster().journal.poll()?;
         let JournalProgress { applied, completed, barriers, refusing_peers } = progress;
-        let now = self.broker.now;
-        // Each change of the broker configs would otherwise rebuild all topics.
-        let registers = applied.registers.iter().map(|it| &**it);
+
+        // Each register is applied only once, because each change of the broker configs rebuilds
+        // all topics.
+        let registers = applied.registers.iter().map(|register| &**register);
         let mut seen = HashSet::new();
         self.broker.update_image(registers.filter(|register| seen.insert(*register)));
-        let changed =
-            |prefix| applied.registers.iter().any(|register| register.starts_with(prefix));
-        if changed(CLUSTER_ID) && !self.broker.is_cluster_creator() {
-            // The first heartbeat was conditional on creating the cluster.
-            self.cluster().membership.retry_heartbeat();
-        }
-        let cluster = self.cluster();
-        for register in &applied.registers {
-            cluster.membership.apply_register_change(register, cluster.journal.engine(), now);
-        }
-        cluster.membership.check_address()?;
-        for id in refusing_peers {
-            if cluster.membership.record_refusal(id) {
-                cluster.journal.abandon_peer(id);
-            }
-        }
-        if changed(BROKER_PREFIX) || changed(PEER_SECRET) {
-            cluster.update_peer_connections(now);
-            let own_id = cluster.membership.node_id();
-            let peer_ids = cluster.membership.peer_node_ids(now);
-            self.mailbox.publish_leaders(own_id, peer_ids);
-        }
-        let mut affects_shards = changed(COORDINATOR_PREFIX);
-        for (token, outcomes) in completed {
-            self.broker.admission.finish(token);
-            let cluster = self.cluster();
-            let round = cluster.maintenance.take_if(|(last, _)| *last == token);
-            if round.is_some_and(|(_, since_ms)| now.elapsed_ms >= since_ms + MAX_PAUSE_MS) {
-                cluster.membership.reset_timeouts(now);
-            }
-            let Some(proposer) = cluster.proposals.remove(&token) else { continue };
-            affects_shards |= matches!(proposer, ProposalRecipient::Coordinator(_));
-            self.broker.complete_proposal(proposer, check_conflict(outcomes));
-        }
-        if affects_shards {
+        self.update_membership(&applied, refusing_peers)?;
+
+        let has_group_writes = self.complete_proposals(completed);
+        if has_group_writes || changes_register(&applied, COORDINATOR_PREFIX) {
             self.broker.reconcile_shards();
         }
         for producer_id in &applied.producers {
             self.broker.transaction_ends.record(*producer_id, Instant::now());
         }
         for token in barriers {
-            let Some((_, read)) = self.cluster().reads.remove(&token) else { continue };
+            let Some(WaitingRead { read, .. }) = self.cluster().reads.remove(&token) else {
+                continue;
+            };
             let completion = read(Ok(&self.broker));
             self.broker.completions.push(completion);
         }
+
         if self.cluster().is_stale && !self.cluster().journal.is_stale() {
             self.set_stale(false);
         }
@@ -346,6 +351,7 @@ impl ClusterLoop {
             self.mailbox.publish_image(&self.broker.image, fresh_until);
             run_completions(mem::take(&mut self.broker.completions));
         }
+
         // The engine does not report how much a log grew, so all fetches on it are woken.
         let grown = applied.logs.iter().map(|log| (&**log, u64::MAX));
         let delayed_fetches = self.broker.delayed_fetches.get_mut();
@@ -354,8 +360,59 @@ impl ClusterLoop {
         Ok(())
     }
 
+    /// Applies the changes of the brokers' registers, and the refusals of connections.
+    fn update_membership(
+        &mut self,
+        applied: &AppliedChanges,
+        refusing_peers: Vec<i32>,
+    ) -> Result<(), FatalError> {
+        let now = self.broker.now;
+        if changes_register(applied, CLUSTER_ID) && !self.broker.is_cluster_creator() {
+            // The first heartbeat has failed, since it was conditional on creating the cluster.
+            self.cluster().membership.retry_heartbeat();
+        }
+
+        let cluster = self.cluster();
+        for register in &applied.registers {
+            cluster.membership.apply_register_change(register, cluster.journal.engine(), now);
+        }
+        cluster.membership.check_address()?;
+        for id in refusing_peers {
+            if cluster.membership.record_refusal(id) {
+                cluster.journal.abandon_peer(id);
+            }
+        }
+
+        if changes_register(applied, BROKER_PREFIX) || changes_register(applied, PEER_SECRET) {
+            cluster.update_peer_connections(now);
+            let own_id = cluster.membership.node_id();
+            let peer_ids = cluster.membership.peer_node_ids(now);
+            self.mailbox.publish_leaders(own_id, peer_ids);
+        }
+        Ok(())
+    }
+
+    /// Delivers the results of applied proposals. Returns whether any of them was a write of the
+    /// group coordinator, after which a shard may have to be loaded again.
+    fn complete_proposals(&mut self, completed: Vec<CompletedProposal>) -> bool {
+        let now = self.broker.now;
+        let mut has_group_writes = false;
+        for CompletedProposal { token, outcomes } in completed {
+            self.broker.admission.finish(token);
+            let cluster = self.cluster();
+            let round = cluster.maintenance.take_if(|round| round.last_proposal == token);
+            if round.is_some_and(|round| now.elapsed_ms >= round.proposed_at_ms + MAX_PAUSE_MS) {
+                cluster.membership.reset_timeouts(now);
+            }
+            let Some(proposer) = cluster.proposals.remove(&token) else { continue };
+            has_group_writes |= matches!(proposer, ProposalRecipient::Coordinator(_));
+            self.broker.complete_proposal(proposer, check_conflict(outcomes));
+        }
+        has_group_writes
+    }
+
     /// Fails the writes and reads that wait for an unresponsive journal. Proposals are never
-    /// withdrawn, because later ones would then be applied out of order.
+    /// withdrawn, because later proposals would then be applied out of order.
     fn detect_outage(&mut self, now: Now) {
         if !self.cluster().is_stale && self.cluster().journal.is_stale() {
             self.set_stale(true);
@@ -368,7 +425,8 @@ impl ClusterLoop {
         if cluster.is_ready {
             self.mailbox.health.set_write_failure(cluster.journal.write_failure());
         }
-        // A diskless write can stall while others complete.
+
+        // Each proposal has its own timeout, since a diskless write can stall while others finish.
         while let Some(token) = cluster.journal.take_timed_out_proposal() {
             if let Some(ProposalRecipient::Task(_)) = cluster.proposals.get(&token)
                 && let Some(ProposalRecipient::Task(callback)) = cluster.proposals.remove(&token)
@@ -376,6 +434,7 @@ impl ClusterLoop {
                 completions.push(Box::new(|| callback(Err(WriteError::Unavailable))));
             }
         }
+
         if cluster.journal.is_unavailable() {
             for proposer in cluster.proposals.values_mut() {
                 match mem::replace(proposer, ProposalRecipient::Detached) {
@@ -384,7 +443,8 @@ impl ClusterLoop {
                     }
                     ProposalRecipient::Coordinator(shard) => {
                         coordinator.unload(shard);
-                        *proposer = ProposalRecipient::Coordinator(shard); // The shard is reloaded only after this write.
+                        // The shard is reloaded only after this write has completed.
+                        *proposer = ProposalRecipient::Coordinator(shard);
                     }
                     ProposalRecipient::Maintenance | ProposalRecipient::Detached => {}
                 }
@@ -393,12 +453,14 @@ impl ClusterLoop {
                 .proposals
                 .retain(|_, proposer| !matches!(proposer, ProposalRecipient::Detached));
         }
+
         while cluster.is_stale
             && let Some(oldest) = cluster.reads.first_entry()
-            && now.elapsed_ms >= oldest.get().0 + STALE_READ_TIMEOUT_MS
+            && now.elapsed_ms >= oldest.get().since_ms + STALE_READ_TIMEOUT_MS
         {
             cluster.journal.cancel_barrier(*oldest.key());
-            completions.push(oldest.remove().1(Err(BrokerError::Unavailable)));
+            let WaitingRead { read, .. } = oldest.remove();
+            completions.push(read(Err(BrokerError::Unavailable)));
         }
     }
 
@@ -428,6 +490,7 @@ impl ClusterLoop {
             self.cluster().update_peer_connections(now);
             self.broker.delayed_fetches.get_mut().purge_completed();
         }
+
         let bootstrap = if self.cluster().is_ready { None } else { self.broker.bootstrap_write() };
         let Broker { journal: JournalBackend::Cluster(cluster), coordinator, image, .. } =
             &mut self.broker
@@ -449,15 +512,20 @@ impl ClusterLoop {
                 }
             }
             batches.extend(bootstrap);
+
             let is_due = !batches.is_empty();
             for mut batch in batches {
-                batch.allow_reserve(); // Only the owner of a shard merges and deletes segments.
+                // These writes must succeed even if the storage is full, because only the owner of
+                // the first shard frees space by merging and deleting segments.
+                batch.allow_reserve();
                 self.broker.propose(&batch, ProposalRecipient::Maintenance);
             }
+            // No round is in flight if the journal has rejected every write batch.
             if is_due && self.cluster().maintenance.is_none() {
                 self.cluster().membership.retry_heartbeat();
             }
         }
+
         if self.broker.runs_maintenance() {
             let health = Arc::clone(&self.mailbox.health);
             self.cluster()

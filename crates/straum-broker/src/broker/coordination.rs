@@ -15,12 +15,25 @@ use crate::groups::{AnyGroup, Groups};
 use crate::metadata::image::MetadataImage;
 use crate::metadata::shards::Shard;
 
+/// A write batch that is proposed when its job ends.
+struct Proposal {
+    batch: WriteBatch,
+    result: oneshot::Sender<WriteResult>,
+}
+
+/// What a job in the group coordinator returns.
+pub(super) struct CoordinatorResult<T> {
+    pub(super) value: T,
+    /// The membership writes that must be applied before `value` is exposed.
+    pub(super) pending_writes: Vec<oneshot::Receiver<bool>>,
+}
+
 /// The context of one job in the group coordinator.
 pub struct CoordinatorContext<'a> {
     broker: &'a mut Broker,
     /// The shards whose group membership the result may expose.
     accessed: BTreeSet<Shard>,
-    proposals: Vec<(WriteBatch, oneshot::Sender<WriteResult>)>,
+    proposals: Vec<Proposal>,
 }
 
 /// Access to one group whose shard is loaded.
@@ -35,34 +48,33 @@ pub struct GroupContext<'a> {
     pub now: Now,
     /// The group's shard and its coordinator epoch.
     pub shard: LoadedShard,
-    proposals: &'a mut Vec<(WriteBatch, oneshot::Sender<WriteResult>)>,
+    proposals: &'a mut Vec<Proposal>,
 }
 
 impl CoordinatorContext<'_> {
-    /// Runs `work` and proposes its writes. Returns its result, and the membership writes that must
-    /// be applied before the result is exposed.
+    /// Runs `work` and proposes its writes.
     pub(super) fn run<T>(
         broker: &mut Broker,
         work: impl FnOnce(&mut CoordinatorContext<'_>) -> T,
-    ) -> (T, Vec<oneshot::Receiver<bool>>) {
+    ) -> CoordinatorResult<T> {
         let mut context =
             CoordinatorContext { broker, accessed: BTreeSet::new(), proposals: Vec::new() };
         let value = work(&mut context);
         let CoordinatorContext { broker, accessed, proposals } = context;
-        for (batch, sender) in proposals {
-            broker.propose(
-                &batch,
-                ProposalRecipient::Task(Box::new(|result| _ = sender.send(result))),
-            );
+        for Proposal { batch, result: sender } in proposals {
+            let callback = Box::new(|result| _ = sender.send(result));
+            broker.propose(&batch, ProposalRecipient::Task(callback));
         }
+
+        // The writes are watched before they are proposed, since a proposal can fail at once.
         let writes = broker.coordinator.take_writes(broker.journal.engine());
         let pending =
             accessed.into_iter().filter_map(|shard| broker.coordinator.watch_pending_writes(shard));
-        let pending = pending.collect();
+        let pending_writes = pending.collect();
         for (shard, batch) in writes {
             broker.propose(&batch, ProposalRecipient::Coordinator(shard));
         }
-        (value, pending)
+        CoordinatorResult { value, pending_writes }
     }
 
     /// Returns the broker, for reading anything but group membership.
@@ -112,7 +124,7 @@ impl GroupContext<'_> {
     ) -> impl Future<Output = Result<Vec<Outcome>, ResponseError>> + use<> {
         self.shard.fence(&mut batch);
         let (sender, result) = oneshot::channel();
-        self.proposals.push((batch, sender));
+        self.proposals.push(Proposal { batch, result: sender });
         result.map(|result| match result {
             Ok(Ok(outcomes)) => Ok(outcomes),
             Ok(Err(WriteError::Conflict)) => Err(ResponseError::NotCoordinator),
@@ -158,7 +170,10 @@ mod tests {
 
     /// Returns the topics for which a group has committed offsets.
     fn committed_topics(broker: &Broker, group: &GroupId) -> Vec<String> {
-        let name = |(log, _)| broker.image.partition_for_log(log).unwrap().0.name.to_string();
+        let name = |(log, _)| {
+            let (topic, _) = broker.image.partition_for_log(log).unwrap();
+            topic.name.to_string()
+        };
         let names: BTreeSet<_> = broker.engine().committed_offsets(group).map(name).collect();
         names.into_iter().collect()
     }

@@ -11,6 +11,9 @@ use tokio::sync::Notify;
 /// after the last purge.
 const MIN_PURGE_THRESHOLD: usize = 4_096;
 
+/// A purge shrinks a wait list to at most this multiple of its length.
+const MAX_CAPACITY_FACTOR: usize = 4;
+
 /// A fetch that waits for records. Dropping it ends the wait.
 #[derive(Debug)]
 pub struct DelayedFetch {
@@ -49,8 +52,9 @@ fn share_wait_list(log: &str) -> String {
 #[derive(Debug, Default)]
 pub struct DelayedFetches {
     logs: HashMap<Box<str>, Vec<Weak<DelayedFetch>>>,
-    /// The number of entries that were added to `logs` since the last purge, and that it left.
+    /// The number of entries that were added to `logs` since the last purge.
     added: usize,
+    /// The number of entries that the last purge left in `logs`.
     retained: usize,
     /// The fetches to wake unconditionally after the next fsync.
     wake_on_next_sync: Vec<Weak<DelayedFetch>>,
@@ -92,7 +96,7 @@ impl DelayedFetches {
     /// Wakes the share fetches of a log after the next fsync.
     pub fn on_share_change(&mut self, log: &str) {
         if !self.logs.is_empty() {
-            self.on_log_deleted(&share_wait_list(log));
+            self.wake_after_next_sync(&share_wait_list(log));
         }
     }
 
@@ -102,7 +106,7 @@ impl DelayedFetches {
         self.retained = 0;
         self.logs.retain(|_, wait_list| {
             wait_list.retain(|fetch| fetch.strong_count() > 0);
-            wait_list.shrink_to(4 * wait_list.len());
+            wait_list.shrink_to(MAX_CAPACITY_FACTOR * wait_list.len());
             self.retained += wait_list.len();
             !wait_list.is_empty()
         });
@@ -115,7 +119,11 @@ impl DelayedFetches {
 
     /// Wakes the fetches of a deleted log after the next fsync.
     pub fn on_log_deleted(&mut self, log_name: &str) {
-        self.wake_on_next_sync.extend(self.logs.remove(log_name).into_iter().flatten());
+        self.wake_after_next_sync(log_name);
+    }
+
+    fn wake_after_next_sync(&mut self, wait_list: &str) {
+        self.wake_on_next_sync.extend(self.logs.remove(wait_list).into_iter().flatten());
     }
 
     /// Wakes every fetch.

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::broker::FatalError;
 use crate::broker::cluster_loop::ClusterLoop;
-use crate::broker::coordination::CoordinatorContext;
+use crate::broker::coordination::{CoordinatorContext, CoordinatorResult};
 use crate::broker::health::StorageHealth;
 use crate::broker::jobs::{Job, JobQueue, RequestScope};
 use crate::broker::local_loop::LocalLoop;
@@ -25,6 +25,7 @@ use crate::broker::{
     Broker, CompletionCallback, JournalBackend, ProposalRecipient, WriteError, WriteResult,
 };
 use crate::cluster::handshake::{self, ClusterSecret};
+use crate::cluster::membership::Departure;
 use crate::limits::allotments::MemoryAllotments;
 use crate::metadata::cluster_version::SupportedVersions;
 use crate::metadata::image::MetadataImage;
@@ -44,7 +45,7 @@ pub enum BrokerError {
     Unavailable,
     /// The broker has stopped.
     ShuttingDown,
-    /// The job's request has waited too long, and its sender's permissions may have ended meanwhile.
+    /// The job's request has waited too long, and its sender's permissions may have ended.
     StaleAuthorization,
 }
 
@@ -140,7 +141,11 @@ pub async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, BrokerError> {
     let request = RequestScope::current();
-    let work = move || (work(), request).0;
+    let work = move || {
+        let result = work();
+        drop(request);
+        result
+    };
     tokio::task::spawn_blocking(work).await.map_err(|_| BrokerError::ShuttingDown)
 }
 
@@ -176,6 +181,7 @@ impl BrokerHandle {
         let image = Arc::clone(&broker.image);
         let (sender, published) =
             watch::channel(PublishedImage { image, fresh_until, leaders: None });
+
         let health = Arc::default();
         let settled_at = Instant::now() + CLUSTER_FORMATION_TIME;
         let mailbox =
@@ -186,7 +192,7 @@ impl BrokerHandle {
     }
 
     /// Queues a job that delivers its result through the sender. Every read and write of a request
-    /// passes through here, so this is where a delayed one loses its permissions.
+    /// passes through here, so this is where a delayed request loses its permissions.
     fn enqueue<T: Send + 'static, F: FnOnce(&mut Broker, ResultSender<T>) + Send + 'static>(
         &self,
         job: F,
@@ -388,8 +394,9 @@ impl BrokerHandle {
             broker.completions.push(Box::new(move || sender.send(result)));
         });
         async move {
-            let (value, writes) = queued.await.map_err(|_| ResponseError::NotCoordinator)?;
-            for is_written in writes {
+            let CoordinatorResult { value, pending_writes } =
+                queued.await.map_err(|_| ResponseError::NotCoordinator)?;
+            for is_written in pending_writes {
                 if is_written.await != Ok(true) {
                     return Err(ResponseError::NotCoordinator);
                 }
@@ -409,7 +416,7 @@ impl BrokerHandle {
     pub async fn advance_time(&self, delta_ms: u64) -> Result<(), BrokerError> {
         let advanced = self.enqueue(move |broker, sender| {
             broker.now.time_ms += delta_ms;
-            // The journal must see it before the next job.
+            // The journal must see the new time before the next job.
             broker.set_time(Now { time_ms: broker.wall_clock_ms, ..broker.now });
             broker.completions.push(Box::new(move || sender.send(())));
         });
@@ -451,16 +458,17 @@ impl BrokerHandle {
     /// heartbeats.
     pub async fn leave_cluster(&self) -> Result<(), WriteError> {
         let result = self.enqueue(|broker, sender| {
-            let (moves, mut deregistration) = match &mut broker.journal {
-                JournalBackend::Local(_) => Default::default(),
+            let Departure { handovers, mut deregistration } = match &mut broker.journal {
+                JournalBackend::Local(_) => Departure::default(),
                 JournalBackend::Cluster(cluster) => {
                     cluster.membership.leave(&broker.image, broker.now)
                 }
             };
-            for batch in moves {
+            for batch in handovers {
                 broker.propose(&batch, ProposalRecipient::Detached);
             }
-            deregistration.set_diskless(true); // It then waits for the records that are uploading.
+            // A diskless write batch is ordered after the records that are still uploading.
+            deregistration.set_diskless(true);
             let callback = Box::new(move |result| sender.send(result));
             broker.propose(&deregistration, ProposalRecipient::Task(callback));
         });

@@ -1,5 +1,5 @@
-//! The queue of the broker's thread. It shares that thread fairly among users, and a user's share
-//! among its connections. It also reports jobs that hold the thread for too long.
+//! The queue of the broker's thread. It divides that thread's time fairly among users, and a user's
+//! portion among its connections. It also reports jobs that hold the thread for too long.
 
 use std::borrow::Borrow;
 use std::cmp::Reverse;
@@ -30,7 +30,8 @@ pub const TIME_SLICE: Duration = Duration::from_millis(1);
 const MAX_JOB_TIME: Duration = Duration::from_millis(10);
 
 /// How long a request keeps the permissions with which it was authorized, once they may have ended.
-/// Its sender could otherwise keep them at will, by delaying it. No admin request has a longer timeout.
+/// A client could otherwise keep its permissions at will, by delaying a request. No admin request
+/// has a longer timeout.
 const AUTHORIZATION_GRACE_PERIOD: Duration = Duration::from_secs(25);
 
 tokio::task_local! {
@@ -89,7 +90,8 @@ impl RequestScope {
 /// Decides when a delayed request loses the permissions with which it arrived.
 #[derive(Debug)]
 pub struct RequestAuthorization {
-    /// The [`MetadataImage::permissions_version`] at arrival, unless the request needs no permissions.
+    /// The [`MetadataImage::permissions_version`] at arrival, unless the request needs no
+    /// permissions.
     pub permissions_version: Option<u64>,
     /// When the SASL session that admitted the request expires, if ever.
     pub session_expires_at: Option<Instant>,
@@ -116,7 +118,7 @@ impl RequestAuthorization {
     /// Returns whether the request is too old for permissions that may have ended since it arrived.
     pub(super) fn is_stale(&self, image: &MetadataImage) -> bool {
         let has_changed =
-            self.permissions_version.is_some_and(|it| it != image.permissions_version());
+            self.permissions_version.is_some_and(|version| version != image.permissions_version());
         (has_changed || self.has_session_expired())
             && self.lock_authorized_at().elapsed() > AUTHORIZATION_GRACE_PERIOD
     }
@@ -142,6 +144,15 @@ pub(super) struct Job {
     source: &'static str,
 }
 
+/// The times that a job has taken.
+#[derive(Clone, Copy)]
+struct JobTimes {
+    /// The duration of the job, which is charged to its owner.
+    elapsed: Duration,
+    /// The delay that [`JobQueue::run_next`] reports.
+    delay: Duration,
+}
+
 impl Job {
     /// Creates a job of the current task's request.
     pub(super) fn new<F: FnOnce(&mut Broker) + Send + 'static>(work: F) -> Self {
@@ -149,36 +160,52 @@ impl Job {
         Self { work: Box::new(work), request: RequestScope::current(), source }
     }
 
-    /// Runs the job. Returns its duration, and the delay that [`JobQueue::run_next`] reports.
-    fn run(self, broker: &mut Broker, timer: &mut JobTimer) -> (Duration, Duration) {
+    fn run(self, broker: &mut Broker, timer: &mut JobTimer) -> JobTimes {
         let delays_others = self.request.is_none() && !broker.completions.is_empty();
         let cpu_before = delays_others.then(thread_cpu_time);
         let started_at = timer.start();
         (self.work)(broker);
         let elapsed = started_at.elapsed();
+
         let Some(request) = self.request else {
             timer.stop(started_at, queuing_function(self.source));
-            let delay = cpu_before.map(|it| thread_cpu_time().saturating_sub(it));
-            return (elapsed, delay.unwrap_or_default());
+            let delay = cpu_before.map(|before| thread_cpu_time().saturating_sub(before));
+            return JobTimes { elapsed, delay: delay.unwrap_or_default() };
         };
         if let Some(cpu_ms) = timer.record(elapsed) {
             let principal = &*request.client.principal;
-            let host = &request.client.host[1..];
+            let host = &request.client.host[1..]; // Without the leading slash.
             let request = api_name(request.api_key);
             tracing::warn!(%request, principal, host, cpu_ms, "job held the broker's thread");
         }
-        (elapsed, elapsed)
+        JobTimes { elapsed, delay: elapsed }
     }
 }
 
+/// The jobs of one party in a [`FairQueue`].
+#[derive(Default)]
+struct Flow<Q> {
+    job_count: usize,
+    queue: Q,
+}
+
+/// When a flow may run its next job. Turns sort by start time, and then by ticket.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Turn<K> {
+    starts_at: u64,
+    /// Breaks ties in favor of the older turn.
+    ticket: u64,
+    key: K,
+}
+
 /// Start-time fair queuing (Goyal, Vin and Cheng, 1996): of several flows, each with a queue `Q`,
-/// the one that has had the least time goes first. Times are virtual, in nanoseconds.
+/// the flow that has had the least time goes first. Times are virtual, in nanoseconds.
 struct FairQueue<K, Q> {
-    /// The number of jobs and the queue of each flow. An empty flow stays until its next turn, so
-    /// that it cannot skip the wait by sending one job at a time.
-    flows: HashMap<K, (usize, Q)>,
-    /// The start time of each flow's next job, with a ticket that breaks ties.
-    turns: BinaryHeap<Reverse<(u64, u64, K)>>,
+    /// An empty flow stays until its next turn, so that it cannot skip the wait by sending one job
+    /// at a time.
+    flows: HashMap<K, Flow<Q>>,
+    /// Invariant: each flow has exactly one turn.
+    turns: BinaryHeap<Reverse<Turn<K>>>,
     /// The number of flows that have jobs.
     busy_flows: u64,
     last_ticket: u64,
@@ -187,51 +214,57 @@ struct FairQueue<K, Q> {
 
 impl<K: Ord, Q> Default for FairQueue<K, Q> {
     fn default() -> Self {
-        let (flows, turns) = Default::default();
-        Self { flows, turns, busy_flows: 0, last_ticket: 0, now: 0 }
+        Self {
+            flows: HashMap::default(),
+            turns: BinaryHeap::new(),
+            busy_flows: 0,
+            last_ticket: 0,
+            now: 0,
+        }
     }
 }
 
 impl<K: Copy + Ord + Hash, Q: Default> FairQueue<K, Q> {
     /// Returns a flow's queue, to which the caller must add one job.
-    fn enqueue(&mut self, flow: K) -> &mut Q {
-        let (jobs, queue) = self.flows.entry(flow).or_insert_with(|| {
+    fn enqueue(&mut self, key: K) -> &mut Q {
+        let flow = self.flows.entry(key).or_insert_with(|| {
             self.last_ticket += 1;
-            self.turns.push(Reverse((self.now, self.last_ticket, flow)));
-            Default::default()
+            self.turns.push(Reverse(Turn { starts_at: self.now, ticket: self.last_ticket, key }));
+            Flow::default()
         });
-        self.busy_flows += u64::from(*jobs == 0);
-        *jobs += 1;
-        queue
+        self.busy_flows += u64::from(flow.job_count == 0);
+        flow.job_count += 1;
+        &mut flow.queue
     }
 
-    /// Passes the queue whose turn it is to `run`, which must run one of its jobs and return that
-    /// job's duration. Returns the same, or `None` if there is no job.
-    fn serve<T>(
-        &mut self,
-        run: impl FnOnce(&mut Q) -> Option<(Duration, T)>,
-    ) -> Option<(Duration, T)> {
-        let (starts_at, flow, (jobs, queue)) = loop {
-            let Reverse((starts_at, _, flow)) = self.turns.pop()?;
-            match self.flows.get_mut(&flow)? {
-                (0, _) => _ = self.flows.remove(&flow),
-                found => break (starts_at, flow, found),
+    /// Passes the queue whose turn it is to `run`, which must run one of its jobs. Returns that
+    /// job's times, or `None` if there is no job.
+    fn serve(&mut self, run: impl FnOnce(&mut Q) -> Option<JobTimes>) -> Option<JobTimes> {
+        debug_assert_eq!(self.turns.len(), self.flows.len());
+        let (turn, flow) = loop {
+            let Reverse(turn) = self.turns.pop()?;
+            match self.flows.get_mut(&turn.key)? {
+                Flow { job_count: 0, .. } => _ = self.flows.remove(&turn.key),
+                flow => break (turn, flow),
             }
         };
-        let (elapsed, result) = run(queue)?;
-        let elapsed_ns = u64::try_from(elapsed.as_nanos()).unwrap_or(0);
+        let times = run(&mut flow.queue)?;
+
+        let elapsed_ns = u64::try_from(times.elapsed.as_nanos()).unwrap_or(0);
         // Time must pass even if every job comes from a new flow, which starts at `now`.
-        self.now = starts_at.max(self.now + elapsed_ns / (self.busy_flows + 1));
-        *jobs -= 1;
-        self.busy_flows -= u64::from(*jobs == 0);
+        self.now = turn.starts_at.max(self.now + elapsed_ns / (self.busy_flows + 1));
+        flow.job_count -= 1;
+        self.busy_flows -= u64::from(flow.job_count == 0);
+
         self.last_ticket += 1;
-        self.turns.push(Reverse((starts_at + elapsed_ns, self.last_ticket, flow)));
+        let starts_at = turn.starts_at + elapsed_ns;
+        self.turns.push(Reverse(Turn { starts_at, ticket: self.last_ticket, key: turn.key }));
         if self.busy_flows == 0 {
             // Time that nobody else wanted is not held against anyone.
             self.flows.clear();
             self.turns.clear();
         }
-        Some((elapsed, result))
+        Some(times)
     }
 }
 
@@ -240,7 +273,7 @@ impl<K: Copy + Ord + Hash, Q: Default> FairQueue<K, Q> {
 enum Owner {
     /// The user with this [hash](RequestScope::user_hash).
     User(u64),
-    /// A background job, with a number of its own, so that it never pays for an earlier one.
+    /// A background job, with a number of its own, so that it never pays for an earlier job.
     Background(u64),
 }
 
@@ -280,10 +313,11 @@ impl JobQueue {
             return;
         }
         for job in [self.sole.take(), Some(job)].into_iter().flatten() {
-            let (owner, connection) = match &job.request {
-                Some(it) => (Owner::User(it.user_hash), Some(it.connection)),
-                None => (Owner::Background(self.ranked.last_ticket), None),
+            let owner = match &job.request {
+                Some(request) => Owner::User(request.user_hash),
+                None => Owner::Background(self.ranked.last_ticket),
             };
+            let connection = job.request.as_ref().map(|request| request.connection);
             self.ranked.enqueue(owner).enqueue(connection).push_back(job);
         }
     }
@@ -299,7 +333,7 @@ impl JobQueue {
             Some(job) => Some(run(job)),
             None => self.ranked.serve(|user| user.serve(|jobs| jobs.pop_front().map(run))),
         };
-        times.map_or(Duration::ZERO, |(_, delay)| delay)
+        times.map_or(Duration::ZERO, |times| times.delay)
     }
 }
 
@@ -311,19 +345,26 @@ fn queuing_function(source: &'static str) -> impl Display {
     })
 }
 
+/// The CPU time of the broker's thread at one instant.
+#[derive(Clone, Copy)]
+struct CpuSample {
+    taken_at: Instant,
+    cpu_time: Duration,
+}
+
 /// Measures the work on the broker's thread in CPU time, so that a job is not blamed for the time
 /// that other processes take.
 pub(super) struct JobTimer {
     metrics: Metrics,
-    /// The thread's CPU time at a recent instant. Reading it for every job would be too slow.
-    sample: Option<(Instant, Duration)>,
+    /// A recent sample. Reading the CPU time for every job would be too slow.
+    sample: Option<CpuSample>,
 }
 
 impl JobTimer {
     pub(super) fn start(&mut self) -> Instant {
         let now = Instant::now();
-        if self.sample.is_none_or(|(sampled_at, _)| now >= sampled_at + TIME_SLICE) {
-            self.sample = Some((now, thread_cpu_time()));
+        if self.sample.is_none_or(|sample| now >= sample.taken_at + TIME_SLICE) {
+            self.sample = Some(CpuSample { taken_at: now, cpu_time: thread_cpu_time() });
         }
         now
     }
@@ -337,8 +378,8 @@ impl JobTimer {
 
     /// Records a job's duration. Returns its CPU time in milliseconds if that exceeds the limit.
     fn record(&self, elapsed: Duration) -> Option<u128> {
-        let (_, sampled) = self.sample.filter(|_| elapsed > TIME_SLICE)?;
-        let cpu_time = elapsed.min(thread_cpu_time().saturating_sub(sampled));
+        let sample = self.sample.filter(|_| elapsed > TIME_SLICE)?;
+        let cpu_time = elapsed.min(thread_cpu_time().saturating_sub(sample.cpu_time));
         self.metrics.record_job(cpu_time);
         (cpu_time > MAX_JOB_TIME).then_some(cpu_time.as_millis())
     }
@@ -394,17 +435,20 @@ mod tests {
 
     #[test]
     fn request_outlives_a_result_that_nobody_awaits() {
-        struct Probe(std::sync::Weak<RequestScope>, mpsc::Sender<bool>);
+        struct Probe {
+            request: std::sync::Weak<RequestScope>,
+            is_alive: mpsc::Sender<bool>,
+        }
         impl Drop for Probe {
             fn drop(&mut self) {
-                self.1.send(self.0.strong_count() > 0).unwrap();
+                self.is_alive.send(self.request.strong_count() > 0).unwrap();
             }
         }
         let (handle, _exit) =
             BrokerHandle::start(Fixture::new().broker, Metrics::default()).unwrap();
         let request = connection("a");
         let (sender, has_request) = mpsc::channel();
-        let probe = Probe(Arc::downgrade(&request), sender);
+        let probe = Probe { request: Arc::downgrade(&request), is_alive: sender };
         let (release, released) = mpsc::channel::<()>();
         drop(
             CURRENT_REQUEST.sync_scope(request, || {
@@ -443,18 +487,20 @@ mod tests {
     struct Fixture {
         queue: JobQueue,
         broker: Broker,
-        names: (mpsc::Sender<char>, mpsc::Receiver<char>),
+        name_sender: mpsc::Sender<char>,
+        names: mpsc::Receiver<char>,
     }
 
     impl Fixture {
         fn new() -> Self {
             let queue = JobQueue::new(crossbeam_channel::never(), Metrics::default());
-            Self { queue, broker: Broker::in_memory(Now::default()), names: mpsc::channel() }
+            let (name_sender, names) = mpsc::channel();
+            Self { queue, broker: Broker::in_memory(Now::default()), name_sender, names }
         }
 
         fn push(&mut self, request: &Arc<RequestScope>, names: &str, cost_ms: u64) {
             for name in names.chars() {
-                let ran = self.names.0.clone();
+                let ran = self.name_sender.clone();
                 let work = move |_: &mut Broker| {
                     tokio::time::advance(Duration::from_millis(cost_ms)).now_or_never();
                     ran.send(name).unwrap();
@@ -467,7 +513,7 @@ mod tests {
             for _ in 0..jobs {
                 self.queue.run_next(&mut self.broker);
             }
-            self.names.1.try_iter().collect()
+            self.names.try_iter().collect()
         }
     }
 

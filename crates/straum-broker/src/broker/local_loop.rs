@@ -16,7 +16,7 @@ use crate::broker::{Broker, CompletionCallback, FatalError, JournalBackend, run_
 use crate::metadata::image::MetadataImage;
 use crate::metrics::Metrics;
 
-/// The maximum number of jobs per fsync, which bounds the latency of the first one.
+/// The maximum number of jobs per fsync, which bounds the latency of the first job.
 const MAX_JOBS_PER_SYNC: usize = 4_096;
 
 /// An idle disk takes a commit group once its jobs have run this long, even if more wait.
@@ -33,11 +33,11 @@ const EAGER_SYNC_BYTES: usize = 256 * 1024;
 /// or waits for a CPU.
 const MAX_PENDING_SYNCS: usize = 3;
 
-/// The size from which an fsync runs on the disk thread, in bytes. For a smaller one, waking that
-/// thread costs more than it saves.
+/// The size from which an fsync runs on the disk thread, in bytes. For a smaller fsync, waking
+/// that thread costs more than it saves.
 const OFFLOAD_SYNC_BYTES: usize = 128 * 1024;
 
-/// After an fsync faster than this, the next one does not wait for more jobs: clients take longer
+/// After an fsync faster than this, the next fsync does not wait for more jobs: clients take longer
 /// to send their next request than the disk takes to fsync.
 const FAST_SYNC: Duration = Duration::from_millis(1);
 
@@ -75,9 +75,13 @@ impl DiskThread {
 
 /// The next step of the broker's thread.
 enum LoopStep {
+    /// Queues a job that has just arrived, and runs the job whose turn it is.
     Queue(Job),
+    /// Runs the job whose turn it is.
     Run,
+    /// Completes the oldest fsync, which the disk thread has finished.
     FinishSync,
+    /// Ends the commit group, and starts its fsync.
     BeginSync,
     /// All handles are dropped.
     Exit,
@@ -87,7 +91,7 @@ enum LoopStep {
 struct PendingSync {
     image: Arc<MetadataImage>,
     completions: Vec<CompletionCallback>,
-    /// When it reached the head of the queue.
+    /// When the fsync reached the head of the queue.
     started_at: Instant,
 }
 
@@ -99,11 +103,11 @@ pub(super) struct LocalLoop {
     metrics: Metrics,
     /// The number of jobs run since the last fsync started.
     unsynced_jobs: usize,
-    /// The time by which they have delayed the next fsync.
+    /// The time by which these jobs have delayed the next fsync.
     unsynced_time: Duration,
     /// The fsyncs in progress. The disk is busy with the first.
     syncs: VecDeque<PendingSync>,
-    /// The number of jobs expected to share the next fsync, which waits for them until `deadline`.
+    /// The number of jobs that the next fsync expects. It waits for them until `deadline`.
     expected_jobs: usize,
     deadline: Instant,
     verified_at: Instant,
@@ -171,20 +175,31 @@ impl LocalLoop {
         let unsynced_bytes = self.broker.engine().unsynced_bytes();
         let max_bytes = if self.is_sort_behind { EAGER_SYNC_BYTES } else { MAX_SYNC_BYTES };
         let is_full = unsynced_bytes >= max_bytes || self.unsynced_jobs >= MAX_JOBS_PER_SYNC;
-        if !self.syncs.is_empty() {
-            if is_full && self.syncs.len() < MAX_PENDING_SYNCS {
-                return LoopStep::BeginSync;
-            }
-            if !is_full && self.disk.done.is_empty() && self.mailbox.jobs.poll() {
-                return LoopStep::Run;
-            }
-            let none = never();
-            let jobs = if is_full { &none } else { &self.mailbox.jobs.arrivals };
-            return select_biased! {
-                recv(self.disk.done) -> _ => LoopStep::FinishSync,
-                recv(jobs) -> job => job.map_or(LoopStep::Exit, LoopStep::Queue),
-            };
+        if self.syncs.is_empty() {
+            self.next_step_with_idle_disk(is_full)
+        } else {
+            self.next_step_with_busy_disk(is_full)
         }
+    }
+
+    /// Fills the next commit group until it `is_full` or the disk has finished an fsync.
+    fn next_step_with_busy_disk(&mut self, is_full: bool) -> LoopStep {
+        if is_full && self.syncs.len() < MAX_PENDING_SYNCS {
+            return LoopStep::BeginSync;
+        }
+        if !is_full && self.disk.done.is_empty() && self.mailbox.jobs.poll() {
+            return LoopStep::Run;
+        }
+        let none = never();
+        let jobs = if is_full { &none } else { &self.mailbox.jobs.arrivals };
+        select_biased! {
+            recv(self.disk.done) -> _ => LoopStep::FinishSync,
+            recv(jobs) -> job => job.map_or(LoopStep::Exit, LoopStep::Queue),
+        }
+    }
+
+    /// Starts an fsync as soon as the commit group `is_full`, or no further job is expected.
+    fn next_step_with_idle_disk(&mut self, is_full: bool) -> LoopStep {
         if is_full {
             return LoopStep::BeginSync;
         }
@@ -192,6 +207,7 @@ impl LocalLoop {
             let is_overdue = self.unsynced_time > MAX_GROUP_TIME;
             return if is_overdue { LoopStep::BeginSync } else { LoopStep::Run };
         }
+
         let timeout = if self.unsynced_jobs == 0 {
             self.time_until_next_timer().min(self.time_until_maintenance())
         } else if self.unsynced_jobs < self.expected_jobs
@@ -250,6 +266,7 @@ impl LocalLoop {
         let flush = self.broker.local_engine().begin_sync()?;
         self.unsynced_jobs = 0;
         self.unsynced_time = Duration::ZERO;
+
         let image = Arc::clone(&self.broker.image);
         let completions = mem::take(&mut self.broker.completions);
         self.syncs.push_back(PendingSync { image, completions, started_at: Instant::now() });
@@ -269,9 +286,10 @@ impl LocalLoop {
         engine.run_maintenance_until(is_time_up)?;
         self.is_sort_behind = is_time_up() && engine.has_pending_maintenance();
         self.mailbox.jobs.timer.stop(started_at, "segment maintenance");
-        engine.take_warnings().iter().for_each(
-            |warning| tracing::warn!(error = %warning, "storage maintenance reported a problem"),
-        );
+
+        for warning in engine.take_warnings() {
+            tracing::warn!(error = %warning, "storage maintenance reported a problem");
+        }
         let health = &self.mailbox.health;
         for error in engine.take_read_errors() {
             if !health.report_corruption(&error) {
@@ -304,6 +322,7 @@ impl LocalLoop {
         let grown = engine.finish_sync(*now)?;
         self.mailbox.publish_image(&image, None);
         delayed_fetches.get_mut().wake_satisfied(grown);
+
         let elapsed = started_at.elapsed();
         if let Some(next) = self.syncs.front_mut() {
             next.started_at = Instant::now();

@@ -18,43 +18,67 @@ const STEP_ITEMS: usize = 1_000;
 /// An item counts once more for each this many bytes of its group id.
 const GROUP_ID_BYTES_PER_ITEM: usize = 256;
 
+/// Reading a group's subscriptions counts as one item for each this many bytes of its memory.
+const GROUP_BYTES_PER_ITEM: usize = 256;
+
+/// Removing a group counts this many times as much as visiting it.
+const REMOVAL_FACTOR: usize = 2;
+
 /// The position of a sweep.
 #[derive(Debug)]
 pub enum ExpirySweep {
-    /// At the offset of a group and a log.
-    Offsets(String, String),
+    /// At a committed offset.
+    Offsets {
+        /// The offset's group.
+        group: String,
+        /// The offset's log.
+        log: String,
+    },
     /// After a group that is in memory, or before the first.
     EmptyGroups(Option<GroupId>),
 }
 
 impl Default for ExpirySweep {
     fn default() -> Self {
-        Self::Offsets(String::new(), String::new())
+        Self::Offsets { group: String::new(), log: String::new() }
     }
 }
 
-/// The rest of a sweep, and the completion of a step's last write.
-type StepResult = (Option<ExpirySweep>, Option<BoxFuture<'static, ()>>);
+/// The result of one job of a sweep.
+pub struct StepResult {
+    /// The rest of the sweep, or `None` at its end.
+    pub(super) rest: Option<ExpirySweep>,
+    /// The completion of the job's last write.
+    written: Option<BoxFuture<'static, ()>>,
+}
+
+/// The logs in which a group's committed offsets are older than the retention time.
+struct OldOffsets {
+    id: GroupId,
+    logs: Vec<String>,
+}
 
 impl ExpirySweep {
     /// Runs the sweep to its end, or until a shard that it visits is unloaded.
     pub async fn run(mut self, broker: &BrokerHandle) {
-        while let Ok((next, written)) =
+        while let Ok(StepResult { rest, written }) =
             broker.run_in_coordinator(|context| self.step(context)).await
         {
             if let Some(written) = written {
                 written.await;
             }
-            let Some(next) = next else { return };
-            self = next;
+            let Some(rest) = rest else { return };
+            self = rest;
         }
     }
 
     /// Runs one job of the sweep.
     pub fn step(self, context: &mut CoordinatorContext<'_>) -> StepResult {
         match self {
-            Self::Offsets(group, log) => expire_offsets(context, &group, &log),
-            Self::EmptyGroups(after) => (remove_empty_groups(context, after.as_ref()), None),
+            Self::Offsets { group, log } => expire_offsets(context, &group, &log),
+            Self::EmptyGroups(after) => {
+                StepResult { rest: remove_empty_groups(context, after.as_ref()), written: None }
+            }
         }
     }
 }
@@ -66,29 +90,32 @@ fn item_weight(group: &str) -> usize {
 fn expire_offsets(context: &mut CoordinatorContext<'_>, group: &str, log: &str) -> StepResult {
     let broker = context.broker();
     let retention_ms = broker.image().broker_configs().offsets_retention_ms();
-    let mut old: Vec<(GroupId, Vec<String>)> = Vec::new();
+    let mut old: Vec<OldOffsets> = Vec::new();
     let mut next = ExpirySweep::EmptyGroups(None);
     let mut items = 0;
     for (group, log, committed) in broker.engine().committed_offsets_from(group, log) {
         if items >= STEP_ITEMS {
-            next = ExpirySweep::Offsets(group.into(), log.into());
+            next = ExpirySweep::Offsets { group: group.into(), log: log.into() };
             break;
         }
         items += item_weight(group);
         if broker.now().time_ms < committed.time_ms.saturating_add(retention_ms) {
             continue;
         }
-        if let Some((_, logs)) = old.last_mut().filter(|(id, _)| ***id == *group) {
-            logs.push(log.into());
+        if let Some(last) = old.last_mut().filter(|last| last.id.as_str() == group) {
+            last.logs.push(log.into());
         } else {
             let id = GroupId(StrBytes::from_string(group.into()));
             // The group's subscriptions must be read, which takes up to one step.
-            items += broker.coordinator().groups().get(&id).map_or(0, |it| it.memory_bytes() / 256);
-            old.push((id, vec![log.into()]));
+            let group_bytes =
+                broker.coordinator().groups().get(&id).map_or(0, |group| group.memory_bytes());
+            items += group_bytes / GROUP_BYTES_PER_ITEM;
+            old.push(OldOffsets { id, logs: vec![log.into()] });
         }
     }
+
     let mut written = None;
-    for (id, logs) in old {
+    for OldOffsets { id, logs } in old {
         let Ok(mut group) = context.group(&id) else { continue };
         let GroupContext { engine, image, now, .. } = group;
         let expired =
@@ -97,7 +124,7 @@ fn expire_offsets(context: &mut CoordinatorContext<'_>, group: &str, log: &str) 
             written = Some(group.propose(expired.into_iter().collect()).map(drop).boxed());
         }
     }
-    (Some(next), written)
+    StepResult { rest: Some(next), written }
 }
 
 fn remove_empty_groups(
@@ -105,10 +132,11 @@ fn remove_empty_groups(
     after: Option<&GroupId>,
 ) -> Option<ExpirySweep> {
     let broker = context.broker();
-    let mut items = 0;
     let groups = broker.coordinator().groups();
     let now = broker.now();
     let retention_ms = broker.image().broker_configs().offsets_retention_ms();
+
+    let mut items = 0;
     let mut unused = Vec::new();
     let mut expired = Vec::new();
     let mut last = None;
@@ -128,7 +156,7 @@ fn remove_empty_groups(
                 && broker.engine().committed_offsets(id).next().is_none()
         };
         if is_unused {
-            items += 2 * item_weight(id);
+            items += REMOVAL_FACTOR * item_weight(id);
             unused.push(id.clone());
         }
         if items >= STEP_ITEMS {
@@ -136,6 +164,7 @@ fn remove_empty_groups(
             break;
         }
     }
+
     for id in expired {
         if let Ok(group) = context.group(&id) {
             group.groups.forget_last_assignments(&id, now);
