@@ -36,11 +36,24 @@ const MAX_SLICE_COST: usize = 20_000;
 /// The cost of a share-partition, besides that of its group's name.
 const PARTITION_COST: usize = 20;
 
+/// A share-partition costs one more unit for each this many bytes of its group's name.
+const GROUP_BYTES_PER_COST: usize = 16;
+
 /// The records in flight may take this fraction of the state's memory.
 const IN_FLIGHT_DIVISOR: u64 = 4;
 
-/// A share-partition, by group and log name.
-type SharePartitionName = (Box<str>, Box<str>);
+/// Identifies a share-partition.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct SharePartitionName {
+    group: Box<str>,
+    log: Box<str>,
+}
+
+impl SharePartitionName {
+    fn new(group: &str, log: &str) -> Self {
+        Self { group: group.into(), log: log.into() }
+    }
+}
 
 /// Returns the configs that the commands of a group depend on. A write batch with such commands
 /// must [require](crate::metadata::image::MetadataImage::require_group_configs) these configs, or a
@@ -54,7 +67,7 @@ pub fn delivery_rules(settings: &ShareSettings) -> DeliveryRules {
 }
 
 /// Returns the number of records that all groups together have the memory to keep in flight, given
-/// the state's share of `--memory`.
+/// the state's allotment of `--memory`.
 pub fn in_flight_budget(state_limit_bytes: u64) -> u64 {
     state_limit_bytes / IN_FLIGHT_DIVISOR / StateSize::IN_FLIGHT_RECORD_BYTES
 }
@@ -95,13 +108,11 @@ async fn expire_locks(
         let mut proposals = Vec::new();
         while sweep.next.is_some() {
             sweep = broker.read_local(|broker| sweep.visit_slice(broker)).await?;
-            proposals.extend(
-                sweep
-                    .writes
-                    .drain(..)
-                    .map(|(event, batch)| broker.propose(batch).map(move |result| (event, result))),
-            );
+            for SweepWrite { event, batch } in sweep.writes.drain(..) {
+                proposals.push(broker.propose(batch).map(move |result| (event, result)));
+            }
         }
+
         if !sweep.archiving.is_empty() {
             archiving.send_replace(sweep.archiving.drain(..).collect());
         }
@@ -111,26 +122,48 @@ async fn expire_locks(
     }
 }
 
+/// The highest lock id at one time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct LockSample {
+    /// When this broker first saw the id, by [`Broker::steady_time_ms`].
+    seen_at_ms: u64,
+    last_id: u64,
+}
+
 /// When this broker first saw each lock id. Ids only rise, so that bounds the age of a lock without
 /// comparing the clocks of two brokers.
 #[derive(Debug, Default)]
-struct LockClock(VecDeque<(u64, u64)>);
+struct LockClock {
+    /// Oldest first.
+    samples: VecDeque<LockSample>,
+}
 
 impl LockClock {
     fn sample(&mut self, now_ms: u64, last_id: u64) {
-        if self.0.back().is_none_or(|(_, id)| *id != last_id) {
-            self.0.push_back((now_ms, last_id));
+        if self.samples.back().is_none_or(|newest| newest.last_id != last_id) {
+            self.samples.push_back(LockSample { seen_at_ms: now_ms, last_id });
         }
-        while self.0.get(1).is_some_and(|(at_ms, _)| at_ms + MAX_LOCK_DURATION_MS <= now_ms) {
-            self.0.pop_front();
+        // Of the samples that are older than any lock duration, only the newest is needed.
+        let is_old = |sample: &LockSample| sample.seen_at_ms + MAX_LOCK_DURATION_MS <= now_ms;
+        while self.samples.get(1).is_some_and(is_old) {
+            self.samples.pop_front();
         }
     }
 
     /// Returns the locks that are at least `duration_ms` old.
     fn expired(&self, now_ms: u64, duration_ms: u32) -> LockSelector {
-        let count = self.0.partition_point(|(at_ms, _)| at_ms + u64::from(duration_ms) <= now_ms);
-        LockSelector::UpTo(count.checked_sub(1).map_or(0, |last| self.0[last].1))
+        let is_expired = |sample: &LockSample| sample.seen_at_ms + u64::from(duration_ms) <= now_ms;
+        let newest_expired = self.samples.partition_point(is_expired).checked_sub(1);
+        LockSelector::UpTo(newest_expired.map_or(0, |index| self.samples[index].last_id))
     }
+}
+
+/// A write that a sweep has found necessary.
+#[derive(Debug)]
+struct SweepWrite {
+    /// What the write does to the records that it changes, for the metrics.
+    event: ShareEvent,
+    batch: WriteBatch,
 }
 
 /// A pass over the share-partitions that have records in flight.
@@ -139,8 +172,8 @@ struct Sweep {
     clock: LockClock,
     /// Where the next slice starts; `None` at the end.
     next: Option<SharePartitionName>,
-    /// The writes to propose, each with the event that it causes.
-    writes: Vec<(ShareEvent, WriteBatch)>,
+    /// The writes to propose.
+    writes: Vec<SweepWrite>,
     /// The share-partitions with records that wait for their dead letters.
     archiving: Vec<SharePartitionName>,
 }
@@ -151,18 +184,22 @@ impl Sweep {
         let image = broker.image();
         let now_ms = broker.steady_time_ms();
         self.clock.sample(now_ms, engine.last_version());
-        let (group, log) = self.next.take().unwrap_or_default();
+
+        let first = self.next.take().unwrap_or_default();
         let mut cost = 0;
-        for (group, log, share) in engine.active_share_partitions_from(&group, &log) {
+        for (group, log, share_partition) in
+            engine.active_share_partitions_from(&first.group, &first.log)
+        {
             if cost >= MAX_SLICE_COST {
-                self.next = Some((group.into(), log.into()));
+                self.next = Some(SharePartitionName::new(group, log));
                 break;
             }
-            cost += PARTITION_COST + group.len() / 16;
+            cost += PARTITION_COST + group.len() / GROUP_BYTES_PER_COST;
             if broker.coordinated_shard(group).is_none() {
                 continue;
             }
-            cost += share.run_count();
+            cost += share_partition.run_count();
+
             let settings = image.group_settings(group).share;
             let locks = self.clock.expired(now_ms, settings.lock_duration_ms);
             let rules = delivery_rules(&settings);
@@ -171,14 +208,15 @@ impl Sweep {
                 let mut batch =
                     WriteBatch::from(Command::Share(ShareCommand { group, log, action }));
                 image.require_group_configs(&mut batch, group);
-                self.writes.push((event, batch));
+                self.writes.push(SweepWrite { event, batch });
             };
-            if share.runs().any(|run| run.is_locked_by(locks)) {
+            if share_partition.runs().any(|run| run.is_locked_by(locks)) {
                 write(ShareEvent::Expired, ShareAction::Release { locks, rules });
             }
+
             // A group that never fetches again would otherwise keep the memory of deleted records.
             let log_start = engine.bounds(log).map_or(0, |bounds| bounds.start_offset);
-            let deleted: Vec<_> = share
+            let deleted: Vec<_> = share_partition
                 .runs()
                 .take_while(|run| run.offsets.start < log_start)
                 .filter(|run| run.state == RecordState::Available)
@@ -190,9 +228,10 @@ impl Sweep {
                     ShareAction::Update { member: "", session: 0, rules, budget: 0, ranges };
                 write(ShareEvent::Deleted, action);
             }
+
             let is_archiving = |run: &ShareRun| matches!(run.state, RecordState::Archiving { .. });
-            if share.runs().any(is_archiving) {
-                self.archiving.push((group.into(), log.into()));
+            if share_partition.runs().any(is_archiving) {
+                self.archiving.push(SharePartitionName::new(group, log));
             }
         }
         self
@@ -212,6 +251,7 @@ mod tests {
         let expired = [999, 1_000, 1_499, 1_500].map(|now_ms| clock.expired(now_ms, 1_000));
         assert_eq!(expired, [0, 3, 3, 7].map(LockSelector::UpTo));
         clock.sample(2 * MAX_LOCK_DURATION_MS, 9);
-        assert_eq!(clock.0, [(500, 7), (2 * MAX_LOCK_DURATION_MS, 9)]);
+        let sample = |seen_at_ms, last_id| LockSample { seen_at_ms, last_id };
+        assert_eq!(clock.samples, [sample(500, 7), sample(2 * MAX_LOCK_DURATION_MS, 9)]);
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::mem;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -29,6 +29,9 @@ const MAX_SLICE_COST: usize = 2_000;
 /// The cost of an abort besides its logs and offsets.
 const ABORT_COST: usize = 10;
 
+/// Visiting a transaction costs one more unit for each this many bytes of its transactional id.
+const ID_BYTES_PER_COST: usize = 256;
+
 /// How long producers have to find a new coordinator before it aborts their transactions, in
 /// milliseconds.
 const FAILOVER_GRACE_MS: u64 = 10_000;
@@ -39,6 +42,9 @@ const MAX_OVERDUE_MS: u64 = 60_000;
 
 /// The maximum number of transactional ids that a connection remembers.
 const MAX_TRACKED_IDS: usize = 1_000;
+
+/// The memory of one slot in a connection's map of transactional ids, in bytes.
+const TRACKED_ID_BYTES: usize = 40;
 
 /// A transaction number that matches no transaction, which makes the client retry.
 pub const NO_TRANSACTION: u64 = u64::MAX;
@@ -56,25 +62,29 @@ pub struct ConnectionTransactions {
 /// What a connection's requests may refer to.
 #[derive(Clone, Copy, Debug)]
 struct SeenTransaction {
-    /// The transaction that it may add to.
+    /// The transaction that the connection may add to.
     next: u64,
-    /// Whether its client is known to have reached `next`. Seeing a transaction does not prove that:
-    /// the request may be a late one, with more behind it.
+    /// Whether the client is known to have reached `next`. Seeing a transaction does not prove
+    /// that: the request may be a late request of an earlier transaction, with more behind it.
     is_confirmed: bool,
-    /// The transaction that it may end.
+    /// The transaction that the connection may end.
     endable: u64,
 }
 
 impl ConnectionTransactions {
+    fn lock(&self) -> MutexGuard<'_, HashMap<u64, SeenTransaction>> {
+        self.numbers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Forgets a transactional id whose producer reinitializes on this connection.
     pub fn forget(&self, transactional_id: &str) {
         let id = self.hasher.hash_one(transactional_id);
-        self.numbers.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
+        self.lock().remove(&id);
     }
 
     /// Returns the memory of the remembered ids, in bytes.
     pub fn memory_bytes(&self) -> usize {
-        40 * self.numbers.lock().unwrap_or_else(PoisonError::into_inner).capacity()
+        TRACKED_ID_BYTES * self.lock().capacity()
     }
 
     fn update<T>(
@@ -82,7 +92,7 @@ impl ConnectionTransactions {
         transactional_id: &str,
         update: impl FnOnce(&mut SeenTransaction) -> T,
     ) -> T {
-        let mut numbers = self.numbers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut numbers = self.lock();
         if numbers.len() >= MAX_TRACKED_IDS {
             numbers.clear();
         }
@@ -96,12 +106,14 @@ impl ConnectionTransactions {
     pub fn number_for_request(&self, engine: &Engine, transactional_id: &str) -> u64 {
         let current = current_transaction_number(engine, transactional_id);
         let is_open =
-            engine.transaction(transactional_id).is_some_and(|it| it.started_at_ms.is_some());
+            engine.transaction(transactional_id).is_some_and(|state| state.started_at_ms.is_some());
         self.update(transactional_id, |seen| {
             let previous = mem::replace(&mut seen.next, current);
             let is_accepted = [current, NO_TRANSACTION].contains(&previous);
-            // KafkaJS cannot retry `EndTxn`, so beginning a transaction has to count as reaching it.
-            seen.is_confirmed = seen.is_confirmed && previous == current || is_accepted && !is_open;
+            let stays_confirmed = seen.is_confirmed && previous == current;
+            // KafkaJS cannot retry `EndTxn`, so beginning a transaction must count as reaching it.
+            let begins_transaction = is_accepted && !is_open;
+            seen.is_confirmed = stays_confirmed || begins_transaction;
             if seen.is_confirmed {
                 seen.endable = current;
             }
@@ -110,9 +122,10 @@ impl ConnectionTransactions {
     }
 
     /// Returns the transaction number for `EndTxn`. If no transaction is open, the request is a
-    /// retry and refers to the last one. Otherwise, it gets [`NO_TRANSACTION`] unless the client is
-    /// known to have reached the open one. A live client shows that by retrying. The first
-    /// transaction of an epoch needs no proof, since requests for earlier ones are fenced.
+    /// retry and refers to the last transaction. Otherwise, the request gets [`NO_TRANSACTION`]
+    /// unless the client is known to have reached the open transaction. A live client shows that by
+    /// retrying. The first transaction of an epoch needs no proof, since the requests of earlier
+    /// transactions are fenced.
     pub fn number_for_end_txn(&self, engine: &Engine, transactional_id: &str) -> u64 {
         let Some(state) = engine.transaction(transactional_id) else { return NO_TRANSACTION };
         let number = state.number_for_end_request();
@@ -181,13 +194,10 @@ pub fn build_init_producer(
     let observed = state.map(|state| (state.producer, state.number + u64::from(open.is_some())));
     let mut batch = WriteBatch::default();
     if let Some(open) = open {
-        push_end_transaction(
-            &mut batch,
-            transaction_producer(transactional_id, &open),
-            false,
-            false,
-            broker.now(),
-        );
+        let issuer = transaction_producer(transactional_id, &open);
+        let is_commit = false;
+        let bumps_epoch = false; // `InitProducer` does that.
+        push_end_transaction(&mut batch, issuer, is_commit, bumps_epoch, broker.now());
     }
     let new_producer_id = new_producer_id();
     batch.push(&Command::InitProducer {
@@ -220,6 +230,20 @@ pub fn push_end_transaction(
     }));
 }
 
+/// Adds the command that aborts an open transaction against its producer's will. It bumps the
+/// epoch, which fences the producer.
+fn push_fencing_abort(
+    batch: &mut WriteBatch,
+    transactional_id: &str,
+    open: &TransactionState,
+    now: Now,
+) {
+    let issuer = transaction_producer(transactional_id, open);
+    let is_commit = false;
+    let bumps_epoch = true;
+    push_end_transaction(batch, issuer, is_commit, bumps_epoch, now);
+}
+
 /// Builds the write batch with which an administrator aborts a producer's open transaction, if it
 /// includes one of `logs`. Like a timeout, this ends it in all its partitions and fences the
 /// producer. The write batch is empty if there is no such transaction.
@@ -245,13 +269,7 @@ pub fn build_forced_abort(
             transactional_id = id,
             "aborting a transaction at an administrator's request"
         );
-        push_end_transaction(
-            &mut batch,
-            transaction_producer(id, &state),
-            false,
-            true,
-            broker.now(),
-        );
+        push_fencing_abort(&mut batch, id, &state, broker.now());
     }
     Some(batch)
 }
@@ -304,20 +322,21 @@ pub fn build_timeout_aborts(
         let has_grace = coordinated_ms < FAILOVER_GRACE_MS && age_ms < timeout_ms + MAX_OVERDUE_MS;
         !has_grace && (age_ms >= timeout_ms || coordinated_ms >= timeout_ms)
     };
+
     let mut batch = WriteBatch::default();
     let mut cost = 0;
     for (id, open) in engine.open_transactions_from(first) {
         if cost >= MAX_SLICE_COST {
             return (batch, Some(id.to_owned()));
         }
-        cost += 1 + id.len() / 256;
+        cost += 1 + id.len() / ID_BYTES_PER_COST;
         if has_timed_out(id, &open) {
             tracing::info!(
                 transactional_id = id,
                 open.timeout_ms,
                 "aborting a timed-out transaction"
             );
-            push_end_transaction(&mut batch, transaction_producer(id, &open), false, true, now);
+            push_fencing_abort(&mut batch, id, &open, now);
             cost += ABORT_COST + open.item_count;
         }
     }
@@ -358,7 +377,8 @@ mod tests {
         let aborts = [29_999, 30_000].map(|ms| {
             let now = Now { time_ms: ms, elapsed_ms: ms };
             engine.set_time(now);
-            build_timeout_aborts(&engine, now, "", |_| Some(Now::default())).0.len()
+            let (aborts, _) = build_timeout_aborts(&engine, now, "", |_| Some(Now::default()));
+            aborts.len()
         });
         assert_eq!(aborts, [0, 1]);
     }

@@ -24,7 +24,9 @@ use straum_engine::{Command, Offset};
 use tokio::sync::oneshot;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::background::cleaner::compaction::candidate::{CompactionCandidate, dirty_ratios};
+use crate::background::cleaner::compaction::candidate::{
+    CompactionCandidate, PartitionHistory, find_due_partitions,
+};
 use crate::background::cleaner::compaction::disk_space::{DiskSpaceGuard, free_bytes};
 use crate::background::cleaner::compaction::live_log::LiveLog;
 use crate::background::cleaner::compaction::pass::{PassOutcome, PassPlan, run_pass};
@@ -42,6 +44,8 @@ const PARTITIONS_PER_JOB: usize = 500;
 
 /// The backoff for a partition after a failed pass, in milliseconds. It doubles with each failure.
 const MIN_BACKOFF_MS: u64 = 30_000;
+
+/// The backoff at which the doubling stops, in milliseconds.
 const MAX_BACKOFF_MS: u64 = 10 * 60_000;
 
 /// An orphaned compacted prefix is deleted when it has not grown for this long, in milliseconds. In
@@ -70,10 +74,33 @@ pub struct Compactor {
     /// Returns the free disk space of a directory, in bytes.
     pub free_bytes: fn(&Path) -> io::Result<u64>,
     history: HashMap<TopicIdPartition, CompactionHistory>,
-    /// Orphaned compacted prefixes, each with its end offset and the time that offset last changed.
-    orphans: HashMap<Box<str>, (Offset, u64)>,
+    /// The orphaned compacted prefixes that may still grow, by log name.
+    orphans: HashMap<Box<str>, OrphanGrowth>,
     /// Cancels a running pass.
     is_canceled: Arc<AtomicBool>,
+}
+
+/// A compacted prefix that no log has adopted.
+struct OrphanedPrefix {
+    log_name: Box<str>,
+    end: Offset,
+    /// Whether another broker may still be writing the prefix.
+    may_grow: bool,
+}
+
+/// The end offset of an orphaned prefix, and when that offset last changed.
+#[derive(Debug)]
+struct OrphanGrowth {
+    end: Offset,
+    /// In milliseconds since the Unix epoch.
+    since_ms: u64,
+}
+
+/// A compaction pass that has run to its end.
+struct CompletedPass {
+    /// The end of the dirty range that it scanned, or `None` if it only deleted expired tombstones.
+    scanned_to: Option<Offset>,
+    outcome: PassOutcome,
 }
 
 /// The compaction history of a partition.
@@ -119,13 +146,9 @@ impl Compactor {
         self.delete_orphaned_prefixes().await?;
         for partition in self.select_partitions().await? {
             let history = self.history.get(&partition).copied().unwrap_or_default();
-            let candidate = self
-                .broker
-                .read_local(move |broker| {
-                    CompactionCandidate::new_if_due(broker, partition, history)
-                })
-                .await?;
-            if let Some(candidate) = candidate {
+            let plan =
+                move |broker: &Broker| CompactionCandidate::new_if_due(broker, partition, history);
+            if let Some(candidate) = self.broker.read_local(plan).await? {
                 let history = self.run_pass(candidate).await;
                 self.history.insert(partition, history);
             }
@@ -141,15 +164,19 @@ impl Compactor {
         let partitions: Vec<_> = compacted.flat_map(TopicIdPartition::all_in_topic).collect();
         let first_seen_ms = self.broker.read_local(|broker| broker.now().time_ms).await?;
         let new_history = CompactionHistory { first_seen_ms, ..CompactionHistory::default() };
+
         let mut due = Vec::new();
         for slice in partitions.chunks(PARTITIONS_PER_JOB) {
-            let slice =
-                slice.iter().map(|it| (*it, *self.history.entry(*it).or_insert(new_history)));
-            let slice: Vec<_> = slice.collect();
-            due.extend(self.broker.read_local(move |broker| dirty_ratios(broker, &slice)).await?);
+            let with_history = |&partition| {
+                let history = *self.history.entry(partition).or_insert(new_history);
+                PartitionHistory { partition, history }
+            };
+            let slice: Vec<_> = slice.iter().map(with_history).collect();
+            let found = self.broker.read_local(move |broker| find_due_partitions(broker, &slice));
+            due.extend(found.await?);
         }
-        due.sort_unstable_by(|(a, _), (b, _)| b.total_cmp(a));
-        Ok(due.into_iter().map(|(_, partition)| partition).collect())
+        due.sort_unstable_by(|left, right| right.dirty_ratio.total_cmp(&left.dirty_ratio));
+        Ok(due.into_iter().map(|due| due.partition).collect())
     }
 
     /// Runs a compaction pass and logs its result.
@@ -168,29 +195,19 @@ impl Compactor {
         );
         let temp_dir = self.temp_dir.clone();
         let now_ms = candidate.now_ms;
-        let (done, outcome) = oneshot::channel();
-        let work = move || {
-            platform::lower_thread_priority();
-            done.send(compact_log(log, candidate, temp_dir)).ok();
-        };
-        let spawned = thread::Builder::new().name("compaction".into()).spawn(work);
-        let outcome = match spawned {
-            Ok(thread) => {
-                let outcome = outcome.await;
-                // Detaching a thread while it exits can crash the process (glibc bug 19951).
-                tokio::task::spawn_blocking(|| thread.join());
-                outcome.unwrap_or_else(|_| Err(io::Error::other("the compaction thread panicked")))
-            }
-            Err(error) => Err(error),
-        };
+        let result = run_at_lowest_priority(move || compact_log(log, candidate, temp_dir)).await;
+
         let elapsed = started_at.elapsed();
         self.metrics.record_compaction_pass(elapsed);
-        match outcome {
+        match result {
             Ok(None) => history, // All dirty records are too young.
-            Ok(Some((end, outcome))) => {
+            Ok(Some(CompletedPass { scanned_to, outcome })) => {
                 log_pass_stats(&topic, partition, elapsed, &outcome);
                 let history = CompactionHistory { backoff_ms: 0, ..history };
-                end.map_or(history, |end| CompactionHistory { end, time_ms: now_ms, ..history })
+                match scanned_to {
+                    Some(end) => CompactionHistory { end, time_ms: now_ms, ..history },
+                    None => history,
+                }
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => history,
             Err(error) => {
@@ -210,12 +227,11 @@ impl Compactor {
             self.broker.read_local(|broker| (find_orphaned_prefixes(broker), broker.now().time_ms));
         let (orphans, now_ms) = orphans.await?;
         let previous = std::mem::take(&mut self.orphans);
-        for (log_name, end, may_grow) in orphans {
-            let unchanged =
-                previous.get(&log_name).filter(|(previous_end, _)| *previous_end == end);
-            let since_ms = unchanged.map_or(now_ms, |(_, since_ms)| *since_ms);
+        for OrphanedPrefix { log_name, end, may_grow } in orphans {
+            let unchanged = previous.get(&log_name).filter(|growth| growth.end == end);
+            let since_ms = unchanged.map_or(now_ms, |growth| growth.since_ms);
             if may_grow && now_ms < since_ms + ORPHAN_GRACE_MS {
-                self.orphans.insert(log_name, (end, since_ms));
+                self.orphans.insert(log_name, OrphanGrowth { end, since_ms });
                 continue;
             }
             // This is a no-op if the log has adopted the prefix in the meantime.
@@ -228,35 +244,49 @@ impl Compactor {
     }
 }
 
-/// Returns the orphaned prefixes, each with its end offset and whether another broker may still be
-/// writing it.
-fn find_orphaned_prefixes(broker: &Broker) -> Vec<(Box<str>, Offset, bool)> {
+/// Runs a pass on a thread of its own, which yields to every other thread.
+async fn run_at_lowest_priority<T: Send + 'static>(
+    pass: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let (done, result) = oneshot::channel();
+    let thread = thread::Builder::new().name("compaction".into()).spawn(move || {
+        platform::lower_thread_priority();
+        done.send(pass()).ok();
+    })?;
+    let result = result.await;
+    // Detaching a thread while it exits can crash the process (glibc bug 19951).
+    tokio::task::spawn_blocking(|| thread.join());
+    result.unwrap_or_else(|_| Err(io::Error::other("the compaction thread panicked")))
+}
+
+fn find_orphaned_prefixes(broker: &Broker) -> Vec<OrphanedPrefix> {
     if !broker.runs_maintenance() {
         return Vec::new();
     }
-    let with_end = broker.engine().unattached_prefixes().map(|log_name| {
+    let orphans = broker.engine().unattached_prefixes().map(|log_name| {
         let end = broker.engine().bounds(log_name).map_or(0, |bounds| bounds.next_offset);
-        (log_name.into(), end, broker.membership().is_some())
+        OrphanedPrefix { log_name: log_name.into(), end, may_grow: broker.membership().is_some() }
     });
-    with_end.collect()
+    orphans.collect()
 }
 
-/// Compacts a log. Returns the end of the scanned dirty range and the statistics, or `None` if too
-/// few dirty records are old enough. A pass that is due only to expired tombstones leaves the dirty
-/// records alone, since their tombstones would cause further passes.
+/// Compacts a log. Returns `None` if too few dirty records are old enough. A pass that is due only
+/// to expired tombstones leaves the dirty records alone, since their tombstones would cause further
+/// passes.
 fn compact_log(
     mut log: LiveLog,
     mut candidate: CompactionCandidate,
     temp_dir: PathBuf,
-) -> io::Result<Option<(Option<Offset>, PassOutcome)>> {
+) -> io::Result<Option<CompletedPass>> {
     let end = candidate.find_end_offset()?;
-    let end = candidate.dirty_ratio_if_due(end).map(|_| end);
-    if end.is_none() && !candidate.has_expired_tombstone() {
+    let scanned_to = candidate.dirty_ratio_if_due(end).map(|_| end);
+    if scanned_to.is_none() && !candidate.has_expired_tombstone() {
         return Ok(None);
     }
+
     let now_ms = candidate.now_ms;
     let plan = PassPlan {
-        end: end.unwrap_or(candidate.prefix_end),
+        end: scanned_to.unwrap_or(candidate.prefix_end),
         prefix_end: candidate.prefix_end,
         tombstone_horizon: candidate.tombstone_horizon(),
         retained_times: candidate.configs.retention_ms.map(|ms| now_ms.saturating_sub(ms)..=now_ms),
@@ -264,9 +294,9 @@ fn compact_log(
     };
     let result = run_pass(&mut log, &plan).and_then(|outcome| {
         if let Some(prefix_end) = outcome.end {
-            log.install_prefix(prefix_end, &outcome, end)?;
+            log.install_prefix(prefix_end, &outcome, scanned_to)?;
         }
-        Ok(Some((end, outcome)))
+        Ok(Some(CompletedPass { scanned_to, outcome }))
     });
     if result.is_err() {
         log.delete_prefix();
@@ -282,9 +312,19 @@ fn log_pass_stats(topic: &str, partition: u32, elapsed: Duration, outcome: &Pass
     if keyless > 0 && end.is_some() {
         tracing::warn!(%topic, partition, records = keyless, "compaction deleted keyless records");
     } else if keyless > 0 {
-        tracing::warn!(%topic, partition, records = keyless, "compaction retained keyless records because deleting them would leave no records");
+        tracing::warn!(
+            %topic,
+            partition,
+            records = keyless,
+            "compaction retained keyless records because deleting them would leave no records"
+        );
     }
     if unreadable > 0 {
-        tracing::warn!(%topic, partition, records = unreadable, "compaction kept batches that it could not read");
+        tracing::warn!(
+            %topic,
+            partition,
+            records = unreadable,
+            "compaction kept batches that it could not read"
+        );
     }
 }

@@ -15,9 +15,16 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of items that one command deletes.
 const MAX_COUNT: u32 = 2_000;
 
-/// How long at most an expired item waits for others to share its write, in milliseconds. It is
-/// Kafka's `producer.id.expiration.check.interval.ms`.
+/// How long at most an expired item waits to be deleted in one write with later items, in
+/// milliseconds. It is Kafka's `producer.id.expiration.check.interval.ms`.
 const MAX_DELAY_MS: u64 = 600_000;
+
+/// That wait is also at most this fraction of the idle time after which the item expires.
+const DELAY_DIVISOR: u64 = 10;
+
+/// Ids are evicted only if they take more than this fraction of the state's allotment. Ids that
+/// take little memory do not pay for a shortage that other state has caused.
+const MIN_EVICTED_DIVISOR: u64 = 8;
 
 /// The idle time after which a producer may be evicted, in milliseconds. A later retry is appended
 /// again. By default, Java retries for two minutes and librdkafka for five.
@@ -70,16 +77,17 @@ fn plan_slice(broker: &Broker, now_ms: u64, has_started: bool) -> WriteBatch {
     let limit_bytes = broker.state_limit_bytes();
     let is_scarce = broker.state_bytes() > limit_bytes / 4 * 3;
     let plan = |oldest_ms: Option<u64>, expiration_ms: u64, min_idle_ms, bytes| {
-        // Ids that take little memory do not pay for a shortage that others have caused.
+        let is_large = bytes > limit_bytes / MIN_EVICTED_DIVISOR;
         // During an outage, a producer only seems idle: it is waiting to retry.
-        let must_evict = is_scarce && bytes > limit_bytes / 8 && broker.serving_ms() >= min_idle_ms;
+        let must_evict = is_scarce && is_large && broker.serving_ms() >= min_idle_ms;
         let idle_ms = if must_evict { expiration_ms.min(min_idle_ms) } else { expiration_ms };
-        let delay_ms = if has_started { 0 } else { MAX_DELAY_MS.min(idle_ms / 10) };
+        let delay_ms = if has_started { 0 } else { MAX_DELAY_MS.min(idle_ms / DELAY_DIVISOR) };
         let time_ms = now_ms.checked_sub(idle_ms)?;
         let is_due = oldest_ms?.saturating_add(delay_ms) <= time_ms;
         (is_due && (must_evict || broker.runs_maintenance()))
             .then_some(Expiration { time_ms, max_count: MAX_COUNT })
     };
+
     let producers = plan(
         engine.oldest_producer_ms(),
         configs.producer_id_expiration_ms(),

@@ -46,11 +46,11 @@ pub async fn run_retention(broker: BrokerHandle) {
         if is_due && retention.enforce(&broker).await.is_err() {
             return;
         }
+
+        let is_memory_scarce = |broker: &Broker| broker.coordinator().groups().memory().is_scarce();
         if tick > 0 && tick.is_multiple_of(OFFSET_EXPIRY_TICKS) {
             ExpirySweep::default().run(&broker).await;
-        } else if broker.read_local(|it| it.coordinator().groups().memory().is_scarce()).await
-            == Ok(true)
-        {
+        } else if broker.read_local(is_memory_scarce).await == Ok(true) {
             ExpirySweep::EmptyGroups(None).run(&broker).await;
         }
     }
@@ -78,7 +78,7 @@ struct RetentionCheckResult {
 }
 
 /// A partition is within `retention_bytes` until more than `appended_bytes` have been appended to
-/// it in total. Its reported size is only an estimate, so that cannot rule out a search.
+/// it in total. Its reported size is only an estimate, and so cannot rule out a search.
 #[derive(Clone, Copy, Debug, Default)]
 struct SizeCheck {
     appended_bytes: u64,
@@ -113,22 +113,23 @@ impl RetentionEnforcer {
         }
         let partitions = all_partitions(&image);
         drop(image);
+
         for chunk in partitions.chunks(MAX_CONCURRENT_SEARCHES) {
-            let chunk = chunk.iter().filter_map(|it| Some((*it, *self.previous_check(*it)?)));
-            let chunk: Vec<_> = chunk.collect();
-            let plan = move |broker: &Broker| {
-                chunk
-                    .into_iter()
-                    .filter_map(|entry| RetentionCheck::plan(broker, entry.0, entry.1))
-                    .collect::<Vec<_>>()
-            };
-            let checks = broker.read_local(plan).await?;
+            let with_previous = |&partition| Some((partition, *self.previous_check(partition)?));
+            let chunk: Vec<_> = chunk.iter().filter_map(with_previous).collect();
+            let checks = broker.read_local(move |broker| {
+                let plan =
+                    |(partition, previous)| RetentionCheck::plan(broker, partition, previous);
+                chunk.into_iter().filter_map(plan).collect::<Vec<_>>()
+            });
+            let checks = checks.await?;
             let health = Arc::clone(broker.health());
             let results = run_blocking(move || {
                 checks.into_iter().map(|check| check.run(&health)).collect::<Vec<_>>()
             });
+
             let mut truncations = Vec::new();
-            for (partition, result, truncation) in results.await? {
+            for CompletedCheck { partition, result, truncation } in results.await? {
                 if let Some(previous) = self.previous_check(partition) {
                     *previous = result;
                 }
@@ -137,7 +138,10 @@ impl RetentionEnforcer {
             // After any failure, the next check computes the truncation again.
             for result in join_all(truncations).await {
                 if let Err(WriteError::Rejected(error)) = result {
-                    tracing::warn!(%error, "cannot delete a partition's expired records; will retry");
+                    tracing::warn!(
+                        %error,
+                        "cannot delete a partition's expired records; will retry"
+                    );
                 }
             }
         }
@@ -161,14 +165,24 @@ struct RetentionCheck {
     /// An empty write batch, conditional on the configs from which the searches were planned.
     truncation: WriteBatch,
     result: RetentionCheckResult,
-    /// The searches for the first retained record, by time and by size.
-    searches: [Option<SearchPlan>; 2],
+    /// The search for the first record within the retention time.
+    time_search: Option<SearchPlan>,
+    /// The search for the first record within the retention size.
+    size_search: Option<SearchPlan>,
     size_check: SizeCheck,
     /// Follows up on earlier truncations and compactions.
     aborted_index_trim: Option<AbortedIndexTrim>,
     start_offset: Offset,
     /// The high watermark at the previous check.
     previous_end: Offset,
+}
+
+/// A retention check whose searches have run.
+struct CompletedCheck {
+    partition: TopicIdPartition,
+    result: RetentionCheckResult,
+    /// The write that deletes records, or entries of the aborted-transaction index.
+    truncation: Option<WriteBatch>,
 }
 
 impl RetentionCheck {
@@ -179,6 +193,7 @@ impl RetentionCheck {
     ) -> Option<Self> {
         let (topic, log) = partition.resolve(broker)?;
         let bounds = broker.engine().bounds(log)?;
+
         let now_ms = broker.now().time_ms.min(broker.wall_clock_ms());
         let by_time = topic.configs.retention_ms().map(|max_ms| now_ms.saturating_sub(max_ms));
         let by_time = by_time.filter(|from_ms| {
@@ -187,6 +202,7 @@ impl RetentionCheck {
             };
             !previous.oldest.is_some_and(is_young)
         });
+
         let retention_bytes = topic.configs.retention_bytes().unwrap_or(u64::MAX);
         let has_prefix = broker.engine().compacted_prefix(log).is_some();
         let size_check =
@@ -194,21 +210,22 @@ impl RetentionCheck {
         let is_known_to_fit =
             bounds.appended_bytes <= retention_bytes || previous.size_check.implies(&size_check);
         let by_size = (!is_known_to_fit).then_some(retention_bytes);
-        let targets = [by_time.map(SearchTarget::Time), by_size.map(SearchTarget::BytesFromEnd)];
+
+        let engine = broker.engine();
         let has_candidates =
             broker.runs_maintenance() && previous.high_watermark > bounds.start_offset;
+        let search =
+            |target: Option<SearchTarget>| engine.search(log, target.filter(|_| has_candidates)?);
+        let trim = || engine.trim_aborted_index(log, previous.aborts_trimmed_to);
         Some(Self {
             partition,
             log: log.into(),
             truncation: broker.image().require_topic_unchanged(&topic.name),
             result: RetentionCheckResult { high_watermark: bounds.high_watermark, ..previous },
-            searches: targets
-                .map(|target| broker.engine().search(log, target.filter(|_| has_candidates)?)),
+            time_search: search(by_time.map(SearchTarget::Time)),
+            size_search: search(by_size.map(SearchTarget::BytesFromEnd)),
             size_check,
-            aborted_index_trim: broker
-                .runs_maintenance()
-                .then(|| broker.engine().trim_aborted_index(log, previous.aborts_trimmed_to))
-                .flatten(),
+            aborted_index_trim: broker.runs_maintenance().then(trim).flatten(),
             start_offset: bounds.start_offset,
             previous_end: previous.high_watermark,
         })
@@ -216,13 +233,12 @@ impl RetentionCheck {
 
     /// Searches for the first retained record. Returns a truncation if any records precede it. If a
     /// search fails, the records that it got past are still deleted.
-    fn run(
-        self,
-        health: &StorageHealth,
-    ) -> (TopicIdPartition, RetentionCheckResult, Option<WriteBatch>) {
+    fn run(self, health: &StorageHealth) -> CompletedCheck {
         let Self { partition, log, mut truncation, mut result, previous_end, .. } = self;
-        let [by_time, by_size] =
-            self.searches.map(|search| search.map(SearchPlan::execute_with_progress));
+        let by_time = self.time_search.map(SearchPlan::execute_with_progress);
+        let by_size = self.size_search.map(SearchPlan::execute_with_progress);
+
+        // What the searches have found saves repeating them at the next checks.
         if let Some(Ok(oldest)) = by_time {
             result.oldest = oldest;
         }
@@ -236,6 +252,7 @@ impl RetentionCheck {
             }
             result.size_check = passed;
         }
+
         let offset = |searched: Result<Option<PayloadMatch>, SearchError>| match searched {
             Ok(Some(first)) => first.offset.min(previous_end),
             // All records that existed at the previous check have expired.
@@ -251,15 +268,24 @@ impl RetentionCheck {
         if let Some(before) = before.filter(|before| *before > self.start_offset) {
             truncation.push(&Command::Truncate { log: &log, before });
         }
-        match self.aborted_index_trim.map(|trim| (trim.before, trim.execute())) {
-            Some((_, Ok(Some(trim)))) => truncation.extend(trim.commands()),
-            Some((before, Ok(None))) => result.aborts_trimmed_to = before,
-            Some((_, Err(error))) if !health.report_corruption(&error) => {
-                tracing::warn!(?partition, %error, "failed to trim the aborted-transaction index");
+
+        if let Some(trim) = self.aborted_index_trim {
+            let before = trim.before;
+            match trim.execute() {
+                Ok(Some(trimmed)) => truncation.extend(trimmed.commands()),
+                Ok(None) => result.aborts_trimmed_to = before,
+                Err(error) if health.report_corruption(&error) => {}
+                Err(error) => {
+                    tracing::warn!(
+                        ?partition,
+                        %error,
+                        "failed to trim the aborted-transaction index"
+                    );
+                }
             }
-            _ => {}
         }
-        (partition, result, Some(truncation).filter(|batch| !batch.is_empty()))
+        let truncation = Some(truncation).filter(|batch| !batch.is_empty());
+        CompletedCheck { partition, result, truncation }
     }
 }
 
@@ -299,8 +325,8 @@ mod tests {
     ) -> (usize, WriteBatch) {
         let check =
             RetentionCheck::plan(broker, all_partitions(broker.image())[0], *last_check).unwrap();
-        let searches = check.searches.iter().flatten().count();
-        let (_, next, truncation) = check.run(&StorageHealth::default());
+        let searches = check.time_search.iter().chain(&check.size_search).count();
+        let CompletedCheck { result: next, truncation, .. } = check.run(&StorageHealth::default());
         *last_check = next;
         (searches, truncation.unwrap_or_default())
     }

@@ -1,5 +1,5 @@
 //! Dead letters (KIP-1191). One command appends them and finishes their records, so a retry or a
-//! second broker cannot duplicate one. Records wait for as long as the topic is unusable.
+//! second broker cannot duplicate a dead letter. Records wait for as long as the topic is unusable.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -15,7 +15,9 @@ use straum_engine::{
 };
 use straum_protocol::batch::{self, BatchHeader, EMPTY_HEADER, HEADER_BYTES};
 use straum_protocol::record_content::{RecordContent, encode_content};
-use straum_protocol::records::{Decompressor, MAX_DECOMPRESSED_BYTES, RecordIter, put_record};
+use straum_protocol::records::{
+    Decompressor, MAX_DECOMPRESSED_BYTES, Record, RecordIter, put_record,
+};
 use tokio::sync::watch;
 use tokio::time::{Duration, Instant};
 
@@ -46,8 +48,10 @@ const FULL_BATCH_BYTES: usize = 1 << 20;
 /// An upper bound on a record's size without its content, in bytes.
 const RECORD_OVERHEAD_BYTES: usize = 12;
 
-/// No further write is built while this many are in flight, or this many bytes.
+/// No further write is built while this many writes are in flight.
 const MAX_WRITES_IN_FLIGHT: usize = 8;
+
+/// No further write is built while this many bytes are in flight.
 const MAX_BYTES_IN_FLIGHT: usize = 2 << 20;
 
 const WARNING_INTERVAL: Duration = Duration::from_mins(1);
@@ -117,14 +121,18 @@ pub(super) async fn run(
         Err(_) if Instant::now() < next_warning => {}
         Err(error) => {
             next_warning = Instant::now() + WARNING_INTERVAL;
-            tracing::warn!(group, %error, "cannot write dead letters; their records stay in flight");
+            tracing::warn!(
+                group,
+                %error,
+                "cannot write dead letters; their records stay in flight"
+            );
         }
     };
     while pending.changed().await.is_ok() {
         let names = Arc::clone(&pending.borrow_and_update());
         let mut writes = FuturesUnordered::new();
         let mut in_flight_bytes = 0;
-        for name @ (group, _) in &*names {
+        for name @ SharePartitionName { group, .. } in &*names {
             match build_write(broker, name.clone()).await {
                 Ok(Some(batch)) => {
                     let size_bytes = batch.size_bytes();
@@ -134,6 +142,8 @@ pub(super) async fn run(
                 }
                 result => report(group, result.map(drop)),
             }
+
+            // After the last share-partition, all writes are awaited.
             let is_last = names.last().is_some_and(|last| last == name);
             while (is_last
                 || writes.len() >= MAX_WRITES_IN_FLIGHT
@@ -160,7 +170,7 @@ async fn build_write(
     while let Some(&Letter { offset, .. }) = archival.pending.front()
         && archival.read_bytes < MAX_READ_BYTES
     {
-        let log = archival.name.1.clone();
+        let log = archival.name.log.clone();
         let read = move |broker: &Broker| {
             let is_retained = broker.engine().bounds(&log)?.start_offset <= offset;
             broker
@@ -174,6 +184,7 @@ async fn build_write(
             archival.add_letter(None);
             continue;
         };
+
         let max_bytes = broker.memory().clients_bytes / DECOMPRESSION_DIVISOR;
         let copy = move || {
             let decompressor = Decompressor::new(max_bytes.min(MAX_DECOMPRESSED_BYTES));
@@ -224,14 +235,18 @@ impl Archival {
         name: SharePartitionName,
     ) -> Result<Option<Self>, UnusableDeadLetterTopic> {
         let image = broker.image();
-        let (group, log) = &name;
-        let found = broker.engine().share_partition(group, log).zip(image.partition_for_log(log));
-        let Some((share, (topic, partition))) = found else { return Ok(None) };
+        let SharePartitionName { group, log } = &name;
+        let Some(share_partition) = broker.engine().share_partition(group, log) else {
+            return Ok(None);
+        };
+        let Some((topic, partition)) = image.partition_for_log(log) else { return Ok(None) };
+
         let settings = image.group_settings(group).share;
         let queue = dead_letter_topic(image, &settings)?;
         let mut batch =
             queue.map(|queue| image.require_topic_unchanged(&queue.name)).unwrap_or_default();
         image.require_group_configs(&mut batch, group);
+
         let now_ms = broker.now().time_ms.cast_signed();
         let target = queue.map(|queue| Target {
             log: queue.logs[partition.unsigned_abs() as usize % queue.logs.len()].clone(),
@@ -248,7 +263,8 @@ impl Archival {
                 ..EMPTY_HEADER
             },
         });
-        let letters = share.runs().filter_map(|run| {
+
+        let letters = share_partition.runs().filter_map(|run| {
             let RecordState::Archiving { was_rejected } = run.state else { return None };
             let delivery_count = run.delivery_count;
             Some(run.offsets.clone().map(move |offset| Letter {
@@ -258,21 +274,20 @@ impl Archival {
             }))
         });
         let pending: VecDeque<_> = letters.flatten().take(MAX_LETTERS).collect();
-        let topic = Arc::clone(&topic.name);
-        let archived = Vec::new();
-        let records = Vec::new();
-        let archival = Self {
+        if pending.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(Self {
             name,
-            topic,
+            topic: Arc::clone(&topic.name),
             partition,
             target,
             batch,
             pending,
-            archived,
-            records,
+            archived: Vec::new(),
+            records: Vec::new(),
             read_bytes: 0,
-        };
-        Ok((!archival.pending.is_empty()).then_some(archival))
+        }))
     }
 
     /// Adds the letters for the pending records that a stored batch covers, and at least one.
@@ -284,20 +299,24 @@ impl Archival {
         let body = decompressor.decompress(&header, stored.bytes).unwrap_or_else(|error| {
             let topic = &*self.topic;
             let partition = self.partition;
-            tracing::warn!(topic, partition, %error, "cannot decompress records; their dead letters have only headers");
+            tracing::warn!(
+                topic,
+                partition,
+                %error,
+                "cannot decompress records; their dead letters have only headers"
+            );
             self.read_bytes = MAX_READ_BYTES;
             Cow::default()
         });
         self.read_bytes += body.len();
-        let records = RecordIter::new(header, &body);
-        let mut records =
-            records.map(|it| (base + u64::from(it.offset_delta), it.content)).peekable();
+
+        let offset = |record: &Record<'_>| base + u64::from(record.offset_delta);
+        let mut records = RecordIter::new(header, &body).peekable();
         while let Some(letter) = self.pending.front().filter(|letter| letter.offset < end) {
-            while records.next_if(|(offset, _)| *offset < letter.offset).is_some() {}
-            let original = records.next_if(|(offset, _)| *offset == letter.offset);
-            self.add_letter(
-                original.and_then(|(_, content)| RecordContent::parse(content)).as_ref(),
-            );
+            while records.next_if(|record| offset(record) < letter.offset).is_some() {}
+            let original = records.next_if(|record| offset(record) == letter.offset);
+            let content = original.and_then(|record| RecordContent::parse(record.content));
+            self.add_letter(content.as_ref());
         }
     }
 
@@ -332,15 +351,12 @@ impl Archival {
             ("__dlq.errors.topic", &*self.topic),
             ("__dlq.errors.partition", &self.partition.to_string()),
             ("__dlq.errors.offset", &letter.offset.to_string()),
-            ("__dlq.errors.group", &self.name.0),
+            ("__dlq.errors.group", &self.name.group),
             ("__dlq.errors.delivery.count", &letter.delivery_count.to_string()),
             ("__dlq.errors.message", message),
         ];
-        encode_content(
-            key,
-            value,
-            &headers.map(|(name, it)| (name.as_bytes(), Some(it.as_bytes()))),
-        )
+        let headers = headers.map(|(name, text)| (name.as_bytes(), Some(text.as_bytes())));
+        encode_content(key, value, &headers)
     }
 
     fn into_write(mut self) -> io::Result<WriteBatch> {
@@ -351,13 +367,13 @@ impl Archival {
         let payload = &batch::rebuild_with_records(&header, 0, &self.records)?;
         let action = ShareAction::Archive {
             ranges: ShareRanges::encode(&self.archived, &mut buffer),
-            dead_letters: self.target.as_ref().map(|it| DeadLetters {
-                log: &it.log,
+            dead_letters: self.target.as_ref().map(|target| DeadLetters {
+                log: &target.log,
                 payload,
                 count,
             }),
         };
-        let (group, log) = &self.name;
+        let SharePartitionName { group, log } = &self.name;
         self.batch.push(&Command::Share(ShareCommand { group, log, action }));
         Ok(self.batch)
     }

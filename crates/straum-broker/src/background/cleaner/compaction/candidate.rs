@@ -44,18 +44,34 @@ pub(super) struct CompactionCandidate {
     min_lag_search: Option<SearchPlan>,
 }
 
-/// Returns those of `partitions` that this broker should compact, each with its dirty ratio.
-pub(super) fn dirty_ratios(
+/// A partition, and what the compactor remembers of it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PartitionHistory {
+    pub(super) partition: TopicIdPartition,
+    pub(super) history: CompactionHistory,
+}
+
+/// A partition that this broker should compact.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DuePartition {
+    pub(super) partition: TopicIdPartition,
+    /// From 0 to 1. It is 0 if only tombstones are due.
+    pub(super) dirty_ratio: f64,
+}
+
+/// Returns those of `partitions` that this broker should compact.
+pub(super) fn find_due_partitions(
     broker: &Broker,
-    partitions: &[(TopicIdPartition, CompactionHistory)],
-) -> Vec<(f64, TopicIdPartition)> {
+    partitions: &[PartitionHistory],
+) -> Vec<DuePartition> {
+    let topic_id = |entry: &PartitionHistory| entry.partition.topic_id;
     let mut due = Vec::new();
-    for of_topic in partitions.chunk_by(|(a, _), (b, _)| a.topic_id == b.topic_id) {
-        let Some(topic) = broker.image().topic_by_id(of_topic[0].0.topic_id) else { continue };
+    for of_topic in partitions.chunk_by(|left, right| topic_id(left) == topic_id(right)) {
+        let Some(topic) = broker.image().topic_by_id(topic_id(&of_topic[0])) else { continue };
         let Some(configs) = topic.configs.compaction() else { continue };
-        due.extend(of_topic.iter().filter_map(|&(partition, history)| {
+        due.extend(of_topic.iter().filter_map(|&PartitionHistory { partition, history }| {
             let candidate = CompactionCandidate::new(broker, topic, configs, partition, history)?;
-            Some((candidate.priority()?, partition))
+            Some(DuePartition { partition, dirty_ratio: candidate.priority()? })
         }));
     }
     due
@@ -65,13 +81,9 @@ pub(super) fn dirty_ratios(
 /// it.
 pub fn dirty_bytes(broker: &Broker, topic: &Topic, number: u32) -> Option<u64> {
     let partition = TopicIdPartition { topic_id: topic.id, number };
-    let candidate = CompactionCandidate::new(
-        broker,
-        topic,
-        topic.configs.compaction()?,
-        partition,
-        CompactionHistory::default(),
-    )?;
+    let configs = topic.configs.compaction()?;
+    let history = CompactionHistory::default();
+    let candidate = CompactionCandidate::new(broker, topic, configs, partition, history)?;
     Some(candidate.dirty_bytes_before(candidate.last_stable))
 }
 
@@ -101,13 +113,15 @@ impl CompactionCandidate {
         partition: TopicIdPartition,
         history: CompactionHistory,
     ) -> Option<Self> {
-        broker.image().broker_configs().compaction_rate_limit()?;
+        let is_enabled = broker.image().broker_configs().compaction_rate_limit().is_some();
         let now_ms = broker.now().time_ms;
-        if now_ms < history.not_before_ms
+        if !is_enabled
+            || now_ms < history.not_before_ms
             || !broker.is_partition_leader(topic, partition.number.cast_signed())
         {
             return None;
         }
+
         let log = topic.logs.get(partition.number as usize)?;
         let bounds = broker.engine().bounds(log)?;
         let prefix = broker.engine().compacted_prefix(log);
@@ -182,13 +196,11 @@ impl CompactionCandidate {
     /// Finds the end of the range to compact: the first record that is too young, or the last
     /// stable offset.
     pub(super) fn find_end_offset(&mut self) -> io::Result<Offset> {
-        let found = self
-            .min_lag_search
-            .take()
-            .map(SearchPlan::execute)
-            .transpose()
-            .map_err(io::Error::other)?;
-        let end = found.flatten().map_or(self.last_stable, |young| young.offset);
+        let first_young = match self.min_lag_search.take() {
+            Some(search) => search.execute().map_err(io::Error::other)?,
+            None => None,
+        };
+        let end = first_young.map_or(self.last_stable, |young| young.offset);
         Ok(end.min(self.last_stable))
     }
 

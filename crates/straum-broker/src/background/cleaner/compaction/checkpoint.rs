@@ -7,6 +7,31 @@ use straum_engine::{Engine, Offset};
 /// The maximum number of horizons. A checkpoint is limited to 1 KiB.
 const MAX_HORIZONS: usize = 16;
 
+/// The number of horizons that cover the retention time of tombstones.
+const HORIZONS_PER_RETENTION: u64 = 8;
+
+/// By `time_ms`, every value that a tombstone below `before` supersedes had been removed. It is
+/// stored as a pair of both numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "(Offset, u64)", into = "(Offset, u64)")]
+pub struct Horizon {
+    before: Offset,
+    /// In milliseconds since the Unix epoch.
+    time_ms: u64,
+}
+
+impl From<(Offset, u64)> for Horizon {
+    fn from((before, time_ms): (Offset, u64)) -> Self {
+        Self { before, time_ms }
+    }
+}
+
+impl From<Horizon> for (Offset, u64) {
+    fn from(Horizon { before, time_ms }: Horizon) -> Self {
+        (before, time_ms)
+    }
+}
+
 /// The checkpoint of a compaction pass.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -15,11 +40,11 @@ pub struct CleanerCheckpoint {
     pub end: Offset,
     /// When the compacted prefix was installed, in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// Pairs of an offset and a time (milliseconds since the Unix epoch), both increasing. By that
-    /// time, every value superseded by a tombstone below that offset had been removed.
+    /// The horizons of the recent passes, oldest first.
     #[serde(rename = "moments")]
-    pub horizons: Vec<(Offset, u64)>,
-    /// The offset of the prefix's first tombstone, or an earlier one. A pass is due when it expires.
+    pub horizons: Vec<Horizon>,
+    /// The offset of the prefix's first tombstone, or an earlier offset. A pass is due when that
+    /// tombstone expires.
     pub first_tombstone: Option<Offset>,
     /// The offset after the prefix's last record, if an empty batch follows it.
     pub trailing_gap: Option<Offset>,
@@ -33,7 +58,8 @@ pub fn trailing_gap_end(engine: &Engine, log: &str, from: Offset) -> Option<Offs
 }
 
 impl CleanerCheckpoint {
-    /// Decodes a checkpoint. An unreadable one is empty, which only retains tombstones longer.
+    /// Decodes a checkpoint. An unreadable checkpoint is empty, which only retains tombstones
+    /// longer.
     pub fn from_bytes(bytes: &[u8]) -> Self {
         serde_json::from_slice(bytes).unwrap_or_default()
     }
@@ -47,22 +73,25 @@ impl CleanerCheckpoint {
     /// value has had `retention_ms` to read them.
     pub fn tombstone_horizon(&self, now_ms: u64, retention_ms: u64) -> Offset {
         let mut horizons = self.horizons.iter().rev();
-        let expired = horizons.find(|(_, at_ms)| at_ms.saturating_add(retention_ms) <= now_ms);
-        expired.map_or(0, |(before, _)| *before)
+        let expired =
+            horizons.find(|horizon| horizon.time_ms.saturating_add(retention_ms) <= now_ms);
+        expired.map_or(0, |horizon| horizon.before)
     }
 
     /// Returns the checkpoint for a new pass that scanned up to `end`. Passes within the same
-    /// eighth of `retention_ms` share one horizon, so a few horizons suffice at any compaction
-    /// frequency.
+    /// eighth of `retention_ms` are merged into one horizon, so a few horizons suffice at any
+    /// compaction frequency.
     #[must_use]
     pub fn advance(&self, end: Offset, now_ms: u64, retention_ms: u64) -> Self {
         let tombstone_horizon = self.tombstone_horizon(now_ms, retention_ms);
         let mut horizons = self.horizons.clone();
-        horizons.retain(|(before, _)| *before >= tombstone_horizon);
-        let at_ms = horizons.last().map_or(now_ms, |(_, last_ms)| now_ms.max(*last_ms)); // The clock may have gone back.
-        let time_slot = |at_ms: u64| at_ms / (retention_ms / 8).max(1);
-        horizons.pop_if(|(_, last_ms)| time_slot(*last_ms) == time_slot(at_ms));
-        horizons.push((end, at_ms));
+        horizons.retain(|horizon| horizon.before >= tombstone_horizon);
+
+        // The times of the horizons must not decrease, even if the clock has gone back.
+        let time_ms = horizons.last().map_or(now_ms, |last| now_ms.max(last.time_ms));
+        let time_slot = |time_ms: u64| time_ms / (retention_ms / HORIZONS_PER_RETENTION).max(1);
+        horizons.pop_if(|last| time_slot(last.time_ms) == time_slot(time_ms));
+        horizons.push(Horizon { before: end, time_ms });
         horizons.drain(..horizons.len().saturating_sub(MAX_HORIZONS));
         Self { end, time_ms: now_ms, horizons, ..*self }
     }

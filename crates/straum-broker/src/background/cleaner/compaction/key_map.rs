@@ -21,19 +21,42 @@ const BUCKETS: usize = 512;
 /// The number of entries that a bucket buffers before it spills: 8 MiB across all buckets.
 const BLOCK_ENTRIES: usize = 682;
 
+/// The size of an entry, in memory and in the file.
 const ENTRY_BYTES: usize = size_of::<KeyEntry>();
 
+const PAGE_BYTES: usize = 4096;
+
 /// The size of a block in the file, in bytes, rounded up to whole pages.
-const BLOCK_BYTES: usize = (BLOCK_ENTRIES * ENTRY_BYTES).next_multiple_of(4096);
+const BLOCK_BYTES: usize = (BLOCK_ENTRIES * ENTRY_BYTES).next_multiple_of(PAGE_BYTES);
 
 /// The number of blocks (64 KiB) after which writeback is started, so that a producer's fsync waits
 /// at most 1 ms. Otherwise the kernel flushes hundreds of MiB at once after 30 s, and the fsync
 /// waits more than 500 ms.
 const WRITEBACK_BLOCKS: u32 = 4;
 
-/// A record's key hash, and its record number shifted left by one. The low bit marks an expired
-/// tombstone.
-type KeyEntry = ([u64; 2], u64);
+/// The 128-bit hash of a key.
+type KeyHash = [u64; 2];
+
+/// A record's number shifted left by one. The low bit marks an expired tombstone.
+#[derive(Clone, Copy, Debug)]
+struct TaggedRecord(u64);
+
+impl TaggedRecord {
+    fn new(number: u64, is_expired_tombstone: bool) -> Self {
+        Self(number << 1 | u64::from(is_expired_tombstone))
+    }
+
+    fn number(self) -> u64 {
+        self.0 >> 1
+    }
+
+    fn is_expired_tombstone(self) -> bool {
+        self.0 & 1 == 1
+    }
+}
+
+/// An entry of a map from each key to its last record.
+type KeyEntry = (KeyHash, TaggedRecord);
 
 #[derive(Clone, Debug, Default)]
 struct HashBucket {
@@ -83,10 +106,12 @@ impl KeyMap {
         let hash = hasher.finish128();
         let bucket = usize::try_from(hash.h1 % BUCKETS as u64).unwrap_or_default();
         let buffered = &mut self.buckets[bucket].buffered;
-        buffered.push(([hash.h1, hash.h2], number << 1 | u64::from(is_expired_tombstone)));
+        buffered.push(([hash.h1, hash.h2], TaggedRecord::new(number, is_expired_tombstone)));
         if buffered.len() < BLOCK_ENTRIES {
             return Ok(());
         }
+
+        // Only the last entry of each key matters. If that frees half the buffer, nothing spills.
         let last: HashMap<_, _> = buffered.drain(..).collect();
         buffered.extend(last);
         if buffered.len() <= BLOCK_ENTRIES / 2 { Ok(()) } else { self.spill(bucket) }
@@ -101,8 +126,8 @@ impl KeyMap {
         let bucket = &mut self.buckets[bucket];
         let mut bytes = Vec::with_capacity(BLOCK_BYTES);
         // Blocks have a fixed size. Padding with duplicates is harmless.
-        for ([h1, h2], number) in bucket.buffered.iter().cycle().take(BLOCK_ENTRIES) {
-            for word in [h1, h2, number] {
+        for ([h1, h2], TaggedRecord(record)) in bucket.buffered.iter().cycle().take(BLOCK_ENTRIES) {
+            for word in [h1, h2, record] {
                 bytes.extend(word.to_le_bytes());
             }
         }
@@ -134,8 +159,9 @@ impl KeyMap {
                 last.extend(block.chunks_exact(ENTRY_BYTES).take(BLOCK_ENTRIES).map(decode_entry));
             }
             last.extend(buffered);
-            let numbers = last.drain().map(|(_, number)| number);
-            numbers.filter(|number| number & 1 == 0).for_each(|number| retain(number >> 1));
+            for (_, record) in last.drain().filter(|(_, record)| !record.is_expired_tombstone()) {
+                retain(record.number());
+            }
         }
         Ok(())
     }
@@ -150,11 +176,11 @@ impl Drop for KeyMap {
 }
 
 fn decode_entry(bytes: &[u8]) -> KeyEntry {
-    let number = |index: usize| {
-        let bytes = bytes.get(8 * index..).and_then(|bytes| bytes.first_chunk());
+    let word = |index: usize| {
+        let bytes = bytes.get(size_of::<u64>() * index..).and_then(|bytes| bytes.first_chunk());
         u64::from_le_bytes(bytes.copied().unwrap_or_default())
     };
-    ([number(0), number(1)], number(2))
+    ([word(0), word(1)], TaggedRecord(word(2)))
 }
 
 #[cfg(test)]

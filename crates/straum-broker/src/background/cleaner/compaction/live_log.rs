@@ -70,6 +70,14 @@ struct CompactionTarget {
     prefix: Option<Box<str>>,
 }
 
+/// What the installation of a compacted prefix needs from the broker's state.
+struct Installation {
+    /// An empty write batch that applies only if the topic is unchanged.
+    batch: WriteBatch,
+    log_id: u64,
+    now_ms: u64,
+}
+
 /// Returns an error that cancels a pass without counting as a failure.
 fn canceled_error(reason: &'static str) -> io::Error {
     io::Error::new(ErrorKind::Interrupted, reason)
@@ -105,6 +113,24 @@ impl CompactionTarget {
             _ => Ok(log),
         }
     }
+
+    /// Prepares the installation of a prefix that was compacted under the `planned` configs.
+    fn prepare_installation(
+        &self,
+        broker: &Broker,
+        planned: CompactionConfigs,
+    ) -> io::Result<Installation> {
+        let log = self.resolve_log(broker)?;
+        let topic = self.partition.resolve(broker).map(|(topic, _)| topic);
+        let Some(topic) = topic.filter(|topic| topic.configs.compaction() == Some(planned)) else {
+            return Err(canceled_error("the topic's compaction configs have changed"));
+        };
+        Ok(Installation {
+            batch: broker.image().require_topic_unchanged(&topic.name),
+            log_id: broker.engine().bounds(log).map_or(0, |bounds| bounds.id),
+            now_ms: broker.now().time_ms,
+        })
+    }
 }
 
 impl LiveLog {
@@ -115,7 +141,7 @@ impl LiveLog {
         disk_space: DiskSpaceGuard,
         is_canceled: Arc<AtomicBool>,
     ) -> Self {
-        let suffix = Uuid::new_v4().as_u64_pair().1;
+        let (_, suffix) = Uuid::new_v4().as_u64_pair();
         Self {
             broker: broker.clone(),
             runtime: Handle::current(),
@@ -208,26 +234,14 @@ impl LiveLog {
         loop {
             let target = self.target.clone();
             let planned = self.configs;
-            let (mut batch, id, now_ms) = self.read_broker_state(move |broker| {
-                let id = broker
-                    .engine()
-                    .bounds(target.resolve_log(broker)?)
-                    .map_or(0, |bounds| bounds.id);
-                let topic = target.partition.resolve(broker).map(|(topic, _)| topic);
-                let topic = topic.filter(|topic| topic.configs.compaction() == Some(planned));
-                let topic = topic
-                    .ok_or_else(|| canceled_error("the topic's compaction configs have changed"))?;
-                io::Result::Ok((
-                    broker.image().require_topic_unchanged(&topic.name),
-                    id,
-                    broker.now().time_ms,
-                ))
-            })??;
+            let prepare = move |broker: &Broker| target.prepare_installation(broker, planned);
+            let Installation { mut batch, log_id, now_ms } = self.read_broker_state(prepare)??;
+
             let advance = |end| checkpoint.advance(end, now_ms, self.configs.delete_retention_ms);
             let checkpoint = &scanned_to.map(advance).as_ref().unwrap_or(&checkpoint).to_bytes();
             batch.push(&Command::Compact {
                 log: &self.log,
-                id,
+                id: log_id,
                 prefix: &self.new_prefix,
                 end,
                 checkpoint,
@@ -267,6 +281,7 @@ impl CompactableLog for LiveLog {
             };
             let plan: io::Result<_> = self.read_broker_state(plan)?;
             let Some((read, search)) = plan? else { return Ok(None) };
+
             let records = read.fetch().map_err(io::Error::other)?;
             let bytes = records.iter().map(|payload| payload.bytes.len() as u64).sum();
             self.unthrottled_bytes += bytes;

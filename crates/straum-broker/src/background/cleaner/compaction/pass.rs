@@ -9,7 +9,7 @@ use straum_engine::{AbortedTransaction, Offset, Payloads};
 use straum_protocol::aborted::AbortedBatchFilter;
 
 use super::rewrite::{BatchRewriter, CompactedBatch};
-use super::scan::{KeyScanResult, KeyScanner, header_and_count};
+use super::scan::{BatchSummary, KeyScanResult, KeyScanner};
 
 /// Rewritten batches are appended once they exceed this many bytes. They can be much larger than
 /// what was read, if their producer compressed them better.
@@ -76,15 +76,26 @@ pub struct PassOutcome {
     pub unreadable: u64,
 }
 
-/// The start of a read: the offset and the record number of its first record.
-type ReadPosition = (Offset, u64);
+/// The first record of a read.
+#[derive(Clone, Copy, Debug)]
+struct ReadPosition {
+    offset: Offset,
+    record_number: u64,
+}
+
+/// The result of the first scan, and where the second scan finds the records again.
+struct FirstScan {
+    result: KeyScanResult,
+    /// The start of each read, followed by the end of the last read.
+    positions: Vec<ReadPosition>,
+}
 
 /// Runs a compaction pass.
 ///
 /// # Errors
 /// Fails on an I/O error in the log or a temporary file. The compacted prefix is then incomplete.
 pub fn run_pass(log: &mut impl CompactableLog, plan: &PassPlan) -> io::Result<PassOutcome> {
-    let (scan, positions) = scan_keys(log, plan)?;
+    let FirstScan { result: scan, positions } = scan_keys(log, plan)?;
     let KeyScanResult {
         retained: bitmap,
         first_tombstone,
@@ -107,37 +118,35 @@ pub fn run_pass(log: &mut impl CompactableLog, plan: &PassPlan) -> io::Result<Pa
     if end == 0 {
         return Ok(outcome);
     }
+
     let mut rewriter = BatchRewriter::new(plan.retained_times.clone());
     for window in positions.windows(2) {
-        let &[(from, first), (to, next)] = window else { continue };
-        if bitmap.range_cardinality(first..next) == 0 {
+        let &[from, to] = window else { continue };
+        if bitmap.range_cardinality(from.record_number..to.record_number) == 0 {
             continue;
         }
-        let slices = read_between(log, from, to)?;
+        let slices = read_between(log, from.offset, to.offset)?;
         let batches = || slices.iter().flatten();
         // The start of the log may have been truncated since, so count from the end.
-        let count: u64 = batches().map(|payload| header_and_count(&payload).1).sum();
-        let mut number = next.checked_sub(count).ok_or(io::ErrorKind::InvalidData)?;
+        let count: u64 = batches().map(|payload| BatchSummary::of(&payload).record_count).sum();
+        let mut number = to.record_number.checked_sub(count).ok_or(io::ErrorKind::InvalidData)?;
         for payload in batches() {
             rewriter.rewrite_batch(&payload, &bitmap, number)?;
-            number += header_and_count(&payload).1;
+            number += BatchSummary::of(&payload).record_count;
             if rewriter.finished_bytes() > MAX_BUFFERED_BYTES {
                 log.append(rewriter.take_batches())?;
             }
         }
         log.append(rewriter.take_batches())?;
     }
+
     let trailing_gap = rewriter.finish(end)?;
     log.append(rewriter.take_batches())?;
     Ok(PassOutcome { end: Some(end), trailing_gap, ..outcome })
 }
 
-/// Runs the first scan. Returns its result, and the start of each read followed by the end
-/// position.
-fn scan_keys(
-    log: &mut impl CompactableLog,
-    plan: &PassPlan,
-) -> io::Result<(KeyScanResult, Vec<ReadPosition>)> {
+/// Runs the first scan.
+fn scan_keys(log: &mut impl CompactableLog, plan: &PassPlan) -> io::Result<FirstScan> {
     let mut scanner = KeyScanner::new(plan.temp_dir.clone(), plan.tombstone_horizon);
     let mut positions = Vec::new();
     let mut next = 0;
@@ -146,17 +155,18 @@ fn scan_keys(
     {
         records.truncate_from(plan.end);
         let Some(end) = records.next_offset() else { break };
-        positions.extend(
-            records.iter().next().map(|first| (first.offset, scanner.next_record_number())),
-        );
+        if let Some(first) = records.iter().next() {
+            let record_number = scanner.next_record_number();
+            positions.push(ReadPosition { offset: first.offset, record_number });
+        }
         let mut aborted = AbortedBatchFilter::new(aborted);
         for payload in &records {
             scanner.scan_batch(&payload, aborted.is_aborted(&payload))?;
         }
         next = end;
     }
-    positions.push((next, scanner.next_record_number()));
-    Ok((scanner.finish()?, positions))
+    positions.push(ReadPosition { offset: next, record_number: scanner.next_record_number() });
+    Ok(FirstScan { result: scanner.finish()?, positions })
 }
 
 /// Reads the batches that still exist between two offsets.

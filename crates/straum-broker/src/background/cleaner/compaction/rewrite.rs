@@ -1,5 +1,5 @@
 //! The second scan of a compaction pass. It rewrites the retained records, keeping their original
-//! batches or merging them into new ones.
+//! batches or merging them into new batches.
 
 use std::ops::{Range, RangeInclusive};
 use std::{io, mem};
@@ -10,7 +10,7 @@ use straum_protocol::batch::{self, BatchHeader, base_offset, encode_header, rebu
 use straum_protocol::compression::Codec;
 use straum_protocol::records::{self, RecordIter, decompress, put_record};
 
-use super::scan::header_and_count;
+use super::scan::BatchSummary;
 
 /// A batch of at least this many bytes is copied unchanged if all its records are retained.
 const MIN_VERBATIM_BATCH_BYTES: usize = 8 * 1024;
@@ -18,8 +18,8 @@ const MIN_VERBATIM_BATCH_BYTES: usize = 8 * 1024;
 /// The maximum uncompressed size of a merged batch, in bytes. A single record may exceed it.
 const MAX_BATCH_BYTES: usize = 64 * 1024;
 
-/// The same for the records of a single compressed batch. They must fit one write, even if their
-/// producer compressed them far better than the broker does.
+/// The same limit for the records of a single compressed batch. They must fit in one write, even if
+/// their producer compressed them far better than the broker does.
 const MAX_PIECE_BYTES: usize = 4 * 1024 * 1024;
 
 /// The maximum number of offsets that a batch spans.
@@ -44,11 +44,13 @@ pub struct CompactedBatch {
 #[derive(Debug)]
 struct OpenBatch {
     header: BatchHeader,
-    /// The offsets of the first and last records.
-    offsets: [Offset; 2],
-    /// The time of the first record and the maximum time, in Unix milliseconds. A record without a
-    /// timestamp has its append time.
-    times_ms: [u64; 2],
+    first_offset: Offset,
+    last_offset: Offset,
+    /// The time of the first record, in Unix milliseconds. A record without a timestamp has its
+    /// append time.
+    first_time_ms: u64,
+    /// The maximum of the records' times, in Unix milliseconds.
+    max_time_ms: u64,
     /// Whether the records come from batches with timestamps.
     has_timestamps: bool,
     body: Vec<u8>,
@@ -57,7 +59,8 @@ struct OpenBatch {
 /// Builds the compacted prefix, in offset order.
 #[derive(Debug)]
 pub struct BatchRewriter {
-    /// The times within the topic's retention, in Unix milliseconds; `None` without a retention time.
+    /// The times within the topic's retention, in Unix milliseconds; `None` if the topic has no
+    /// retention time.
     retained_times: Option<RangeInclusive<u64>>,
     end: Offset,
     open: Option<OpenBatch>,
@@ -71,9 +74,9 @@ impl BatchRewriter {
         Self { retained_times, end: 0, open: None, finished: Vec::new(), finished_bytes: 0 }
     }
 
-    /// Returns whether a record at `later_ms` would keep one at `first_ms` beyond its retention.
-    /// Expired records all count as equal, and so do future ones. Timestamps can therefore split a
-    /// batch only about [`RETENTION_DIVISOR`] times.
+    /// Returns whether a record at `later_ms` would keep a record at `first_ms` beyond its
+    /// retention. All expired records count as having the same time, and so do all future records.
+    /// Timestamps can therefore split a batch only about [`RETENTION_DIVISOR`] times.
     fn delays_expiry(&self, first_ms: u64, later_ms: u64) -> bool {
         let Some(times) = &self.retained_times else { return false };
         let oldest_ms = *times.start();
@@ -95,29 +98,30 @@ impl BatchRewriter {
         retained: &RoaringTreemap,
         first: u64,
     ) -> io::Result<()> {
-        let (header, count) = header_and_count(payload);
+        let BatchSummary { header, record_count: count } = BatchSummary::of(payload);
+        let numbers = first..first + count;
         let retained_count =
-            (first..first + count).filter(|it| retained.contains(*it)).count() as u64;
+            numbers.clone().filter(|number| retained.contains(*number)).count() as u64;
         if retained_count == 0 {
             return Ok(());
         }
+
         let first_ms = |header: &BatchHeader| match header.base_time_ms.try_into() {
             Ok(time_ms) if !header.has_append_time => time_ms,
             _ => payload.time_ms,
         };
-        let body = match header {
-            Some(header)
-                if retained_count < count
-                    || payload.bytes.len() < MIN_VERBATIM_BATCH_BYTES
-                    || self.delays_expiry(first_ms(&header), payload.time_ms) =>
-            {
-                decompress(&header, payload.bytes).ok().map(|body| (header, body))
-            }
-            _ => None,
+        let needs_rewrite = |header: &BatchHeader| {
+            retained_count < count
+                || payload.bytes.len() < MIN_VERBATIM_BATCH_BYTES
+                || self.delays_expiry(first_ms(header), payload.time_ms)
         };
-        // An unreadable batch is retained whole.
-        let Some((header, body)) = body else { return self.copy_verbatim(payload) };
-        let records = (first..first + count)
+        // An unreadable batch is retained whole, like a batch that needs no change.
+        let Some(header) = header.filter(needs_rewrite) else { return self.copy_verbatim(payload) };
+        let Ok(body) = decompress(&header, payload.bytes) else {
+            return self.copy_verbatim(payload);
+        };
+
+        let records = numbers
             .zip(RecordIter::new(header, &body))
             .filter_map(|(number, record)| retained.contains(number).then_some(record));
         // Compressed in small pieces, similar records could take hundreds of times more space.
@@ -152,7 +156,7 @@ impl BatchRewriter {
             if self.open.as_ref().is_some_and(|open| {
                 !open.can_append(source, offset)
                     || open.body.len() + record.content.len() > max_bytes
-                    || self.delays_expiry(open.times_ms[0], time_ms)
+                    || self.delays_expiry(open.first_time_ms, time_ms)
             }) {
                 self.close_batch()?;
             }
@@ -161,7 +165,7 @@ impl BatchRewriter {
         Ok(())
     }
 
-    /// Adds a record to the open batch, or to a new one.
+    /// Adds a record to the open batch, or to a new batch if none is open.
     fn add_record(
         &mut self,
         source: &BatchHeader,
@@ -177,17 +181,18 @@ impl BatchRewriter {
                 producer: None,
                 ..*source
             },
-            offsets: [offset; 2],
-            times_ms: [time_ms; 2],
+            first_offset: offset,
+            last_offset: offset,
+            first_time_ms: time_ms,
+            max_time_ms: time_ms,
             has_timestamps: source.max_time_ms >= 0,
             body: Vec::new(),
         });
-        let OpenBatch { header, offsets, times_ms, .. } = open;
-        times_ms[1] = times_ms[1].max(time_ms);
-        header.count += 1;
-        header.max_time_ms = header.max_time_ms.max(record.time_ms);
-        offsets[1] = offset;
-        let time_delta = record.time_ms.wrapping_sub(header.base_time_ms);
+        open.last_offset = offset;
+        open.max_time_ms = open.max_time_ms.max(time_ms);
+        open.header.count += 1;
+        open.header.max_time_ms = open.header.max_time_ms.max(record.time_ms);
+        let time_delta = record.time_ms.wrapping_sub(open.header.base_time_ms);
         put_record(time_delta, open.last_offset_delta(), record.content, &mut open.body);
     }
 
@@ -197,7 +202,7 @@ impl BatchRewriter {
         let codec = Codec::from_id(open.header.compression).ok_or(io::ErrorKind::Unsupported)?;
         let batch =
             codec.recompress(&encode_header(&open.header, open.last_offset_delta()), &open.body)?;
-        self.push_batch(batch, open.offsets[0]..open.offsets[1] + 1, open.times_ms[1])
+        self.push_batch(batch, open.first_offset..open.last_offset + 1, open.max_time_ms)
     }
 
     /// Appends a batch that spans `offsets`, and also covers the gap before them. A gap that is too
@@ -234,8 +239,9 @@ impl BatchRewriter {
         mem::take(&mut self.finished)
     }
 
-    /// Ends the prefix at offset `end`. If deleted records precede it, adds an empty batch, as Kafka
-    /// does, from which consumers learn that they are past them. Returns where that gap begins.
+    /// Ends the prefix at offset `end`. If deleted records precede that offset, adds an empty
+    /// batch, as Kafka does, from which consumers learn that they are past the deleted records.
+    /// Returns where that gap begins.
     ///
     /// # Errors
     /// Fails if the records cannot be compressed.
@@ -252,18 +258,18 @@ impl BatchRewriter {
 impl OpenBatch {
     /// Returns whether this batch's header can describe a record of `source` at `offset`.
     fn can_append(&self, source: &BatchHeader, offset: Offset) -> bool {
-        let Self { header, offsets, .. } = self;
+        let header = &self.header;
         let is_same_time = !source.has_append_time || source.max_time_ms == header.max_time_ms;
         is_same_time
             && (source.max_time_ms >= 0) == self.has_timestamps
             && source.has_append_time == header.has_append_time
             && source.compression == header.compression
-            && offset - offsets[0] < MAX_OFFSET_SPAN.into()
+            && offset - self.first_offset < MAX_OFFSET_SPAN.into()
     }
 
     /// Returns the offset delta of the last record.
     #[expect(clippy::cast_possible_truncation, reason = "a batch spans at most 2³¹ offsets")]
     fn last_offset_delta(&self) -> u32 {
-        (self.offsets[1] - self.offsets[0]) as u32
+        (self.last_offset - self.first_offset) as u32
     }
 }

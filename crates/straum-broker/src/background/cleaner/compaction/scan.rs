@@ -12,14 +12,24 @@ use straum_protocol::records::{RecordIter, decompress};
 
 use super::key_map::KeyMap;
 
-/// Returns the header and record count of a stored batch. A batch with an unreadable header counts
-/// as one record. A transaction marker counts as zero, so it is always deleted.
-pub fn header_and_count(payload: &Payload<'_>) -> (Option<BatchHeader>, u64) {
-    if is_gap_placeholder(payload.bytes) || is_control(payload.bytes) {
-        return (None, 0);
+/// What both scans need to know about a stored batch.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct BatchSummary {
+    /// `None` if the header is unreadable, or the batch has no records of a producer.
+    pub(super) header: Option<BatchHeader>,
+    /// A batch with an unreadable header counts as one record. A transaction marker counts as zero
+    /// records, so it is always deleted.
+    pub(super) record_count: u64,
+}
+
+impl BatchSummary {
+    pub(super) fn of(payload: &Payload<'_>) -> Self {
+        if is_gap_placeholder(payload.bytes) || is_control(payload.bytes) {
+            return Self { header: None, record_count: 0 };
+        }
+        let header = read_header(payload.bytes);
+        Self { header, record_count: header.map_or(1, |header| header.count.into()) }
     }
-    let header = read_header(payload.bytes);
-    (header, header.map_or(1, |header| header.count.into()))
 }
 
 /// The state of the first scan. Records are numbered from 0.
@@ -78,13 +88,14 @@ impl KeyScanner {
     /// # Errors
     /// Fails if the temporary file cannot be written.
     pub fn scan_batch(&mut self, payload: &Payload<'_>, is_aborted: bool) -> io::Result<()> {
-        let (header, count) = header_and_count(payload);
+        let BatchSummary { header, record_count: count } = BatchSummary::of(payload);
         let mut number = self.next_number;
         let end = self.next_number + count;
         if is_aborted {
             self.next_number = end;
             return Ok(());
         }
+
         let keyless_before = self.keyless;
         if let Some(header) = header
             && let Ok(body) = decompress(&header, payload.bytes)
@@ -108,11 +119,14 @@ impl KeyScanner {
                 number += 1;
             }
         }
-        if number < end {
+
+        let is_unreadable = number < end;
+        if is_unreadable {
             self.unreadable += count;
             self.retained.insert_range(self.next_number..end);
         }
-        if count > self.keyless - keyless_before {
+        let has_only_keyless = count <= self.keyless - keyless_before;
+        if !has_only_keyless {
             self.keyed_end = payload.offset + u64::from(payload.count);
         }
         self.next_number = end;
