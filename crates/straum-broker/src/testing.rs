@@ -11,8 +11,7 @@ use tokio::runtime;
 use tokio::sync::oneshot;
 
 use crate::api::server::ServerState;
-use crate::background::cleaner::{compaction, producers, retention};
-use crate::background::transactions;
+use crate::background;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::{Broker, BrokerOptions};
 use crate::metrics::Metrics;
@@ -57,6 +56,7 @@ impl TestBroker {
         let (broker, exited) =
             BrokerHandle::start(broker.map_err(io::Error::other)?, metrics.clone())?;
         let server = Arc::new(ServerState::new(broker, metrics, MAX_CONNECTIONS));
+
         let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         listener.set_nonblocking(true)?;
         let address = listener.local_addr()?;
@@ -65,19 +65,12 @@ impl TestBroker {
             let _entered = runtime.enter();
             TcpListener::from_std(listener)?
         };
+
         let (stop, stopped) = oneshot::channel();
         // An async test must not block on another runtime, but it may join a thread.
         let thread = thread::Builder::new().name("test broker".into()).spawn(move || {
-            runtime.spawn(retention::run_retention(server.broker.clone()));
-            let broker = server.broker.clone();
-            let metrics = server.metrics.clone();
-            runtime.spawn(compaction::run_compactor(broker, metrics, env::temp_dir()));
-            runtime.spawn(producers::run_expiration(server.broker.clone(), server.metrics.clone()));
-            runtime.spawn(transactions::enforce_timeouts(server.broker.clone()));
-            runtime.spawn(crate::background::share_groups::run_maintenance(
-                server.broker.clone(),
-                server.metrics.clone(),
-            ));
+            let compaction_dir = Some(env::temp_dir());
+            background::start(runtime.handle(), &server.broker, &server.metrics, compaction_dir);
             runtime.spawn(accept_connections(server, listener, ListenerConfig::default()));
             runtime.block_on(stopped).ok();
             drop(runtime); // Closes all connections.

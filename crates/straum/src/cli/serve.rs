@@ -11,8 +11,7 @@ use std::{env, io, path, process, thread};
 use straum_broker::api::server::ServerState;
 use straum_broker::audit;
 use straum_broker::auth::oauth::{ExpectedClaims, OauthValidator};
-use straum_broker::background::cleaner::{compaction, producers, retention};
-use straum_broker::background::transactions;
+use straum_broker::background;
 use straum_broker::broker::handle::{BrokerExitReceiver, BrokerHandle};
 use straum_broker::broker::{Broker, BrokerOptions, FatalError};
 use straum_broker::cluster::journal::ClusterJournal;
@@ -590,20 +589,13 @@ fn start_maintenance(settings: &Settings, server: &ServerState) {
     let scratch_dir: Option<&PathBuf> = settings.local_data_dir().or(settings.cache_dir.as_ref());
     let scratch_dir = scratch_dir.cloned().unwrap_or_else(env::temp_dir);
     tokio::spawn(audit::report_suppressed_periodically());
-    tokio::spawn(retention::run_retention(server.broker.clone()));
-    tokio::spawn(producers::run_expiration(server.broker.clone(), server.metrics.clone()));
-    tokio::spawn(transactions::enforce_timeouts(server.broker.clone()));
-    tokio::spawn(straum_broker::background::share_groups::run_maintenance(
-        server.broker.clone(),
-        server.metrics.clone(),
-    ));
-    if disables_compaction(settings) {
+    let compaction_dir = if disables_compaction(settings) {
         warn!("this broker compacts nothing, because of --log-cleaner-enable false");
+        None
     } else {
-        let broker = server.broker.clone();
-        let metrics = server.metrics.clone();
-        tokio::spawn(compaction::run_compactor(broker, metrics, scratch_dir));
-    }
+        Some(scratch_dir)
+    };
+    background::start(&Handle::current(), &server.broker, &server.metrics, compaction_dir);
 }
 
 /// Binds the HTTP listener for the console and monitoring. Without `--monitor` it falls back to a
