@@ -83,7 +83,7 @@ impl<'a> Resource<'a> {
     }
 }
 
-/// The entries of one resource pattern, ordered by principal. There is at least one.
+/// The entries of one resource pattern, ordered by principal. The set is never empty.
 type Entries = RedBlackTreeSetSync<AccessControlEntry>;
 
 /// ACL entries by resource name or prefix.
@@ -99,7 +99,7 @@ struct AclIndex {
 }
 
 impl AclIndex {
-    /// Adds a binding that is absent, or removes one that is present.
+    /// Adds a binding that is absent, or removes a binding that is present.
     fn add_or_remove_binding(
         &mut self,
         AclBinding { resources, entry }: &AclBinding,
@@ -117,6 +117,11 @@ impl AclIndex {
                 &mut self.prefixed
             }
         };
+
+        debug_assert_ne!(
+            by_name.get(name).is_some_and(|entries| entries.contains(entry)),
+            is_added
+        );
         match by_name.get_mut(name) {
             None => {
                 by_name.insert_mut(name.into(), RedBlackTreeSetSync::from_iter([entry.clone()]));
@@ -162,8 +167,8 @@ pub fn register_name(binding: &AclBinding) -> String {
     format!("{ACL_PREFIX}{}", to_json(binding))
 }
 
-/// The authorization settings of one broker. As in Kafka, they are not shared, so a broker that is
-/// started with the wrong ones cannot open the others.
+/// The authorization settings of one broker. As in Kafka, they are not stored in the cluster, so a
+/// broker that is started with the wrong settings cannot grant access at the other brokers.
 #[derive(Clone, Debug, Default)]
 pub struct AclOptions {
     /// The principals that bypass ACLs, such as `User:admin`.
@@ -276,9 +281,10 @@ impl Acls {
     ) -> bool {
         let (resource_type, name) = resource.type_and_name();
         let index = self.by_type.get(&resource_type);
-        let mut entries = index.into_iter().flat_map(|it| it.matching_entries(name)).peekable();
+        let mut entries =
+            index.into_iter().flat_map(|index| index.matching_entries(name)).peekable();
         let mut is_allowed = self.allows_if_no_acl_found && entries.peek().is_none();
-        for entry in entries.flat_map(|it| entries_for_principal(it, user.principal)) {
+        for entry in entries.flat_map(|entries| entries_for_principal(entries, user.principal)) {
             match entry.permission_for(user, operation) {
                 Some(Permission::Deny) => return false,
                 Some(Permission::Allow) => is_allowed = true,
@@ -304,6 +310,7 @@ impl Acls {
         if self.allows_if_no_acl_found && !topics.literal.contains_key(WILDCARD) {
             return true;
         }
+
         let has_entry = |entries: &EntriesByName, name: &str, permission| {
             entries.get(name).into_iter().flatten().any(|entry| {
                 let matches_operation = [operation, Operation::All].contains(&entry.operation);
@@ -317,6 +324,7 @@ impl Acls {
         let is_allowed = |entries, name: &str| {
             has_entry(entries, name, Permission::Allow) && !is_prefix_denied(name)
         };
+
         !is_denied(&topics.literal, WILDCARD)
             && (has_entry(&topics.literal, WILDCARD, Permission::Allow)
                 || topics.prefixed.keys().any(|name| is_allowed(&topics.prefixed, name))
@@ -349,6 +357,7 @@ mod tests {
     use PatternType::{Literal, Prefixed};
     use Permission::{Allow, Deny};
     use straum_protocol::acl::ResourcePattern;
+    use straum_test_scale::scaled;
 
     use super::*;
     use crate::metadata::registers::ACLS_ENFORCED;
@@ -408,7 +417,7 @@ mod tests {
 
     #[test]
     fn index_agrees_with_linear_scan_before_and_after_reload() {
-        for seed in 0..200 {
+        for seed in 0..u64::from(scaled(200)) {
             let rng = &mut fastrand::Rng::with_seed(seed);
             let mut acls = enforced_acls([]);
             let mut all = BTreeSet::new();

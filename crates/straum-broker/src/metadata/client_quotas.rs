@@ -12,6 +12,9 @@ use crate::metadata::registers::{QUOTA_PREFIX, QUOTAS_VERSION, set_register, to_
 /// The maximum total [size](QuotaEntity::size_bytes) of all entities, in bytes.
 pub const MAX_QUOTAS_BYTES: usize = 3 * 1024 * 1024;
 
+/// The size of an entity without its register name, in bytes.
+const ENTITY_BYTES: usize = 200;
+
 /// A kind of quota. Each is resolved and metered separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -53,7 +56,7 @@ pub enum EntityName<'a> {
 }
 
 /// The clients that a quota applies to. At least one component is present. Clients that differ only
-/// in an absent component share the quota.
+/// in an absent component are metered together.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct QuotaEntity<'a> {
     /// The principal's name, without `User:`.
@@ -70,7 +73,7 @@ impl QuotaEntity<'_> {
 
     /// Returns the size that counts toward [`MAX_QUOTAS_BYTES`]: the register name and a constant.
     pub fn size_bytes(&self) -> usize {
-        self.register_name().len() + 200
+        self.register_name().len() + ENTITY_BYTES
     }
 }
 
@@ -79,9 +82,9 @@ impl QuotaEntity<'_> {
 pub struct ResolvedQuota<'a> {
     /// The rate, in bytes or partitions per second.
     pub rate: f64,
-    /// The client's user, unless all users share the quota.
+    /// The client's user, unless all users are metered together.
     pub user: Option<&'a str>,
-    /// The client's id, unless all client ids share the quota.
+    /// The client's id, unless all client ids are metered together.
     pub client_id: Option<&'a str>,
 }
 

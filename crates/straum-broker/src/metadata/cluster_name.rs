@@ -9,9 +9,15 @@ use crate::metadata::registers::CLUSTER_NAME;
 /// configs, so that replacing all of them keeps the name.
 pub const CLUSTER_NAME_CONFIG: &str = "cluster.name";
 
+/// The maximum length of a cluster name, in bytes.
+const MAX_NAME_BYTES: usize = 249;
+
 /// The error for a name that is not valid.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a cluster name has 1 to 249 ASCII letters, digits, periods, underscores and hyphens")]
+#[error(
+    "a cluster name has 1 to {} ASCII letters, digits, periods, underscores and hyphens",
+    MAX_NAME_BYTES
+)]
 pub struct InvalidClusterName;
 
 /// The error for a broker whose `--cluster-name` differs from the cluster's name.
@@ -49,7 +55,7 @@ pub enum ClusterNameMismatch {
 /// Fails if the name is empty, too long, or has a character that a shell would need quoted.
 pub fn parse(name: &str) -> Result<String, InvalidClusterName> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    let is_valid = (1..=249).contains(&name.len()) && name.bytes().all(is_allowed);
+    let is_valid = (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(is_allowed);
     is_valid.then(|| name.to_owned()).ok_or(InvalidClusterName)
 }
 

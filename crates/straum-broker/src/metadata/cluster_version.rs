@@ -1,9 +1,10 @@
 //! The cluster version, which makes rolling upgrades possible, as `metadata.version` does in Kafka
 //! (KIP-778).
 //!
-//! A release that changes what brokers store or send each other supports a new version, and keeps to
-//! the old formats until an operator raises the cluster to it. That is accepted only once every
-//! registered broker supports it. A broker that finds a version outside its range stops.
+//! A release that changes what brokers store or send each other supports a new version, and keeps
+//! to the old formats until an operator raises the cluster to the new version. That is accepted
+//! only once every registered broker supports the version. A broker that finds a version outside
+//! its range stops.
 
 use straum_engine::{Engine, RegisterVersion};
 
@@ -31,9 +32,8 @@ impl SupportedVersions {
     /// # Errors
     /// Fails if the cluster version is unreadable or outside the range.
     pub fn check(self, engine: &Engine) -> Result<(), UnreadableRegister> {
-        let (Self { min, max }, Some(ClusterVersion { level, .. })) =
-            (self, ClusterVersion::load(engine)?)
-        else {
+        let Self { min, max } = self;
+        let Some(ClusterVersion { level, .. }) = ClusterVersion::load(engine)? else {
             return Ok(());
         };
         let reason = if level > max {
@@ -42,7 +42,8 @@ impl SupportedVersions {
             )
         } else if level < min {
             format!(
-                "the cluster has version {level}, and this build at least {min}; raise it with an earlier release first"
+                "the cluster has version {level}, and this build at least {min}; raise it with an \
+                 earlier release first"
             )
         } else {
             return Ok(());

@@ -453,6 +453,11 @@ impl OffsetReset {
     }
 }
 
+/// The maximum number of digits in a fraction of a second.
+const NANOSECOND_DIGITS: usize = 9;
+
+const NANOS_PER_MS: u64 = 1_000_000;
+
 /// Parses a duration of the form `PnDTnHnMn.nS`, with at least one unit, to milliseconds.
 fn parse_duration_ms(text: &str) -> Option<u64> {
     let text = text.to_ascii_uppercase();
@@ -470,9 +475,11 @@ fn sum_units_ms(mut text: &str, units: &[(char, u64)]) -> Option<u64> {
     for &(unit, unit_ms) in units {
         let Some((mut number, rest)) = text.split_once(unit) else { continue };
         if let Some((whole, fraction)) = number.split_once(['.', ',']).filter(|_| unit == 'S') {
-            let is_valid = fraction.len() <= 9 && fraction.bytes().all(|it| it.is_ascii_digit());
-            let nanos: u64 = format!("{fraction:0<9}").parse().ok().filter(|_| is_valid)?;
-            sum_ms = sum_ms.saturating_add(nanos / 1_000_000);
+            let is_valid = fraction.len() <= NANOSECOND_DIGITS
+                && fraction.bytes().all(|byte| byte.is_ascii_digit());
+            let padded = format!("{fraction:0<NANOSECOND_DIGITS$}");
+            let nanos: u64 = padded.parse().ok().filter(|_| is_valid)?;
+            sum_ms = sum_ms.saturating_add(nanos / NANOS_PER_MS);
             number = whole;
         }
         sum_ms = sum_ms.saturating_add(number.parse::<u64>().ok()?.saturating_mul(unit_ms));

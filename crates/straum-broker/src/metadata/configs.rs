@@ -33,12 +33,26 @@ pub enum ConfigSource {
     Default,
 }
 
-/// The broker's retention time configs in order of precedence, with their units in milliseconds.
-const RETENTION_TIME_CONFIGS: [(&str, i64); 3] = [
-    ("log.retention.ms", 1),
-    ("log.retention.minutes", 60_000),
-    ("log.retention.hours", 3_600_000),
+/// A broker config that sets the retention time.
+struct RetentionTimeConfig {
+    name: &'static str,
+    /// The unit of its value, in milliseconds.
+    unit_ms: i64,
+}
+
+/// The name of the retention time config with the finest unit, which stands for all of them.
+const RETENTION_MS: &str = "log.retention.ms";
+
+/// The broker's retention time configs, in order of precedence.
+const RETENTION_TIME_CONFIGS: [RetentionTimeConfig; 3] = [
+    RetentionTimeConfig { name: RETENTION_MS, unit_ms: 1 },
+    RetentionTimeConfig { name: "log.retention.minutes", unit_ms: 60_000 },
+    RetentionTimeConfig { name: "log.retention.hours", unit_ms: 3_600_000 },
 ];
+
+fn is_retention_time(name: &str) -> bool {
+    RETENTION_TIME_CONFIGS.iter().any(|config| config.name == name)
+}
 
 /// The dynamic and static broker configs. Both are stored in the journal, so all brokers agree.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -51,16 +65,16 @@ pub struct BrokerConfigs {
 
 /// Returns the retention time in milliseconds, if it is set in any unit.
 fn retention_ms(configs: &ConfigMap) -> Option<i64> {
-    let time = |(name, unit_ms): &(&str, i64)| {
-        Some(configs.get(*name)?.trim().parse::<i64>().ok()?.saturating_mul(*unit_ms).max(-1))
-    };
-    RETENTION_TIME_CONFIGS.iter().find_map(time)
+    RETENTION_TIME_CONFIGS.iter().find_map(|config| {
+        let value: i64 = configs.get(config.name)?.trim().parse().ok()?;
+        Some(value.saturating_mul(config.unit_ms).max(-1)) // -1 means unlimited in every unit.
+    })
 }
 
 /// Returns the value of a broker config, if it is set.
 fn look_up<'a>(configs: &'a ConfigMap, def: &ConfigDef) -> Option<Cow<'a, str>> {
     match def.broker? {
-        "log.retention.ms" => retention_ms(configs).map(|ms| ms.to_string().into()),
+        RETENTION_MS => retention_ms(configs).map(|ms| ms.to_string().into()),
         name => configs.get(name).map(|value| Cow::Borrowed(value.as_str())),
     }
 }
@@ -76,8 +90,9 @@ fn normalize(value: &str) -> BTreeSet<String> {
 
 /// Returns the shell command that sets a broker config for the whole cluster.
 pub fn alter_command(name: &str, value: &str) -> String {
-    let needs_quotes =
-        value.contains(|it: char| !it.is_ascii_alphanumeric() && !".,:_-".contains(it));
+    let is_plain =
+        |character: char| character.is_ascii_alphanumeric() || ".,:_-".contains(character);
+    let needs_quotes = !value.chars().all(is_plain);
     let quote = if needs_quotes { "'" } else { "" };
     format!("straum cluster config set {quote}{name}={value}{quote}")
 }
@@ -105,6 +120,12 @@ impl BrokerConfigs {
         explicit.unwrap_or((def.default.into(), ConfigSource::Default))
     }
 
+    /// Returns the effective value of a config, without its source.
+    fn text(&self, def: &ConfigDef) -> Cow<'_, str> {
+        let (value, _) = self.value(def);
+        value
+    }
+
     /// Returns the static value of a config, which applies unless a dynamic value overrides it.
     pub fn static_value(&self, def: &ConfigDef) -> Option<Cow<'_, str>> {
         look_up(&self.static_configs, def)
@@ -112,10 +133,9 @@ impl BrokerConfigs {
 
     /// Returns the static configs, overridden by a broker's `options`.
     pub fn static_configs_with(&self, options: &ConfigMap) -> ConfigMap {
-        let is_retention_time =
-            |name: &String| RETENTION_TIME_CONFIGS.iter().any(|(unit, _)| unit == name);
         let mut configs = self.static_configs.clone();
-        if options.keys().any(is_retention_time) {
+        // An option in one unit replaces the stored retention time in every unit.
+        if options.keys().any(|name| is_retention_time(name)) {
             configs.retain(|name, _| !is_retention_time(name));
         }
         configs.extend(options.clone());
@@ -125,14 +145,14 @@ impl BrokerConfigs {
     /// Returns those of a broker's `options` that differ from the effective values.
     pub fn find_ignored_options(&self, options: &ConfigMap) -> Vec<IgnoredOption> {
         let compare = |def: &ConfigDef| {
-            let is_coarser_unit =
-                |name: &&str| RETENTION_TIME_CONFIGS[1..].iter().any(|(unit, _)| unit == name);
+            let is_coarser_unit = |name: &str| is_retention_time(name) && name != RETENTION_MS;
             let config = def.broker.filter(|name| !is_coarser_unit(name))?;
             let option_value = look_up(options, def)?.into_owned();
-            let cluster_value = self.value(def).0.into_owned();
-            let is_retention_time = config == RETENTION_TIME_CONFIGS[0].0;
-            let units = RETENTION_TIME_CONFIGS.iter().filter(|_| is_retention_time);
-            let mut names = units.map(|(name, _)| *name).chain([config]);
+            let cluster_value = self.text(def).into_owned();
+
+            // A retention time is reported in the unit in which the option was given.
+            let units = RETENTION_TIME_CONFIGS.iter().filter(|_| config == RETENTION_MS);
+            let mut names = units.map(|unit| unit.name).chain([config]);
             let (name, value) = names.find_map(|name| options.get_key_value(name))?;
             let option = format!("--{}={value}", name.replace('.', "-"));
             let differs = normalize(&option_value) != normalize(&cluster_value);
@@ -144,7 +164,7 @@ impl BrokerConfigs {
     /// Returns the effective value of the config with this name.
     pub(super) fn value_by_name(&self, name: &str) -> Cow<'_, str> {
         let def = CONFIG_DEFS.iter().find(|def| def.broker == Some(name));
-        def.map_or(Cow::Borrowed(""), |def| self.value(def).0)
+        def.map_or(Cow::Borrowed(""), |def| self.text(def))
     }
 
     pub(super) fn parse_u64(&self, name: &str) -> u64 {
@@ -176,17 +196,20 @@ impl BrokerConfigs {
     /// disabled.
     pub fn compaction_rate_limit(&self) -> Option<f64> {
         let is_enabled = self.value_by_name(CLEANER_ENABLE).trim().eq_ignore_ascii_case("true");
-        is_enabled.then(|| {
-            self.value_by_name("log.cleaner.io.max.bytes.per.second").trim().parse().ok()
-        })?
+        if !is_enabled {
+            return None;
+        }
+        self.value_by_name("log.cleaner.io.max.bytes.per.second").trim().parse().ok()
     }
 
     /// Returns the maximum number of connections from an IP address in canonical form.
     pub fn max_connections_from(&self, host: IpAddr) -> usize {
         let overrides = self.value_by_name("max.connections.per.ip.overrides");
-        let found = split_list(&overrides).filter_map(parse_host_count).find(|it| it.0 == host);
-        let count =
-            found.map_or_else(|| self.parse_u64("max.connections.per.ip"), |it| it.1.into());
+        let mut limits = split_list(&overrides).filter_map(parse_host_count);
+        let count = match limits.find(|(address, _)| *address == host) {
+            Some((_, count)) => count.into(),
+            None => self.parse_u64("max.connections.per.ip"),
+        };
         usize::try_from(count).unwrap_or(usize::MAX)
     }
 
@@ -234,7 +257,7 @@ impl BrokerConfigs {
 /// The maximum length of a value, in bytes: that of a string in the protocol.
 const MAX_VALUE_BYTES: usize = i16::MAX as usize;
 
-/// The same for a config that topics inherit, since a response can repeat it for each of them.
+/// The same limit for a config that topics inherit. A response can repeat the value for each topic.
 const MAX_INHERITED_VALUE_BYTES: usize = 64;
 
 /// The reason why a config change is invalid. Clients receive it with `INVALID_CONFIG`.
@@ -242,7 +265,8 @@ const MAX_INHERITED_VALUE_BYTES: usize = 64;
 pub enum ConfigError {
     /// No config has this name.
     #[error(
-        "unknown configuration {0}; `straum topic describe TOPIC --all` and `straum cluster config --all` list the valid names"
+        "unknown configuration {0}; `straum topic describe TOPIC --all` and \
+         `straum cluster config --all` list the valid names"
     )]
     Unknown(String),
     /// No group config has this name.
@@ -364,16 +388,17 @@ pub(super) fn apply_change(
             retained.collect::<Vec<_>>().join(",").into()
         }
     };
-    let is_inherited = def.topic.is_some() && def.broker.is_some()
-        || RETENTION_TIME_CONFIGS.iter().any(|(retention, _)| *retention == name);
+
+    let is_inherited = def.topic.is_some() && def.broker.is_some() || is_retention_time(name);
     let max_bytes = if is_inherited { MAX_INHERITED_VALUE_BYTES } else { MAX_VALUE_BYTES };
     if value.len() > max_bytes {
         return Err(ConfigError::TooLong(name.to_owned(), max_bytes));
     }
+
     let values = def.valid_values(name);
     if !values.accepts(&value) {
         let reason = match values {
-            // Kafka's wording, which some programs match.
+            // Kafka's wording, which some clients match.
             ValidValues::OneOf(options) => format!("String must be one of: {}", options.join(", ")),
             ValidValues::Ratio if value.trim().parse().is_ok_and(|ratio: f64| ratio > 1.0) => {
                 "Value must be no more than 1".to_owned()
@@ -395,7 +420,7 @@ impl BrokerConfigs {
     /// Fails if the name or the value is invalid. The configs are then unchanged.
     pub fn alter(&mut self, name: &str, change: ConfigChange<'_>) -> Result<(), ConfigError> {
         let Some(def) = find_writable_def(name, change, |def| def.broker)? else { return Ok(()) };
-        let value = self.value(def).0.into_owned();
+        let value = self.text(def).into_owned();
         apply_change(&mut self.dynamic_configs, def, name, &value, change)
     }
 }
@@ -403,7 +428,7 @@ impl BrokerConfigs {
 /// The configs of a topic: its overrides, backed by the broker defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TopicConfigs {
-    /// Shared, since requests clone topics and these can be large.
+    /// In an `Arc`, since requests clone topics, and the overrides can be large.
     overrides: Arc<ConfigMap>,
     broker: Arc<BrokerConfigs>,
     parsed: ParsedTopicConfigs,
@@ -489,7 +514,7 @@ fn effective_value<'a>(
 ) -> Cow<'a, str> {
     let by_default = || {
         let def = CONFIG_DEFS.iter().find(|def| def.topic == Some(name));
-        def.map_or(Cow::Borrowed(""), |def| broker.value(def).0)
+        def.map_or(Cow::Borrowed(""), |def| broker.text(def))
     };
     overrides.get(name).map_or_else(by_default, |value| Cow::Borrowed(value))
 }
@@ -536,7 +561,8 @@ impl TopicConfigs {
     /// Fails if the name or the value is invalid. The configs are then unchanged.
     pub fn alter(&mut self, name: &str, change: ConfigChange<'_>) -> Result<(), ConfigError> {
         let Some(def) = find_writable_def(name, change, |def| def.topic)? else { return Ok(()) };
-        let value = self.value(def).0.into_owned();
+        let (value, _) = self.value(def);
+        let value = value.into_owned();
         apply_change(Arc::make_mut(&mut self.overrides), def, name, &value, change)?;
         self.parsed = ParsedTopicConfigs::parse(&self.overrides, &self.broker);
         Ok(())

@@ -1,5 +1,5 @@
 //! SCRAM credentials (RFC 5802), which verify a password without storing it. Each credential is a
-//! register in the journal, so all brokers share it.
+//! register in the journal, so every broker knows it.
 
 use std::sync::Arc;
 
@@ -57,12 +57,18 @@ pub fn register_name(mechanism: ScramMechanism, user: &str) -> String {
     format!("{USER_PREFIX}{}/{user}", mechanism.name())
 }
 
+/// A credential, and the version of its register.
+#[derive(Clone, Debug)]
+struct VersionedCredential {
+    version: RegisterVersion,
+    credential: ScramCredential,
+}
+
 /// The users that have SCRAM credentials.
 #[derive(Clone, Debug, Default)]
 pub struct ScramUsers {
-    /// For each mechanism of [`ScramMechanism::ALL`], the credentials by user name, with their
-    /// versions.
-    credentials: [RedBlackTreeMapSync<Box<str>, (RegisterVersion, ScramCredential)>; 2],
+    /// For each mechanism of [`ScramMechanism::ALL`], the credentials by user name.
+    credentials: [RedBlackTreeMapSync<Box<str>, VersionedCredential>; 2],
     secret: Option<Arc<Secret>>,
 }
 
@@ -88,7 +94,7 @@ impl ScramUsers {
         match stored {
             Some((version, value)) => {
                 let credential = decode_credential(mechanism, value).ok_or_else(unreadable)?;
-                credentials.insert_mut(user.into(), (version, credential));
+                credentials.insert_mut(user.into(), VersionedCredential { version, credential });
             }
             None => _ = credentials.remove_mut(user),
         }
@@ -101,12 +107,12 @@ impl ScramUsers {
 
     /// Returns a user's credential for a mechanism.
     pub fn credential(&self, mechanism: ScramMechanism, user: &str) -> Option<&ScramCredential> {
-        self.credentials[mechanism as usize].get(user).map(|(_, credential)| credential)
+        self.credentials[mechanism as usize].get(user).map(|stored| &stored.credential)
     }
 
     /// Returns the version of a credential's register, or 0 if there is no such credential.
     pub fn credential_version(&self, mechanism: ScramMechanism, user: &str) -> RegisterVersion {
-        self.credentials[mechanism as usize].get(user).map_or(0, |(version, _)| *version)
+        self.credentials[mechanism as usize].get(user).map_or(0, |stored| stored.version)
     }
 
     /// Returns whether a user has any credential.
@@ -116,7 +122,8 @@ impl ScramUsers {
 
     /// Returns the [id](ScramCredential::user_id) of a user that has any credential.
     pub fn user_id(&self, user: &str) -> Option<u64> {
-        self.credentials.iter().find_map(|credentials| Some(credentials.get(user)?.1.user_id))
+        let stored = self.credentials.iter().find_map(|credentials| credentials.get(user))?;
+        Some(stored.credential.user_id)
     }
 
     /// Returns the user names, once for each credential.
@@ -124,17 +131,19 @@ impl ScramUsers {
         self.credentials.iter().flat_map(|credentials| credentials.keys().map(|name| &**name))
     }
 
-    /// Returns a credential for an unknown user, which no password matches. It resembles a real one
-    /// and is the same on every broker, so authentication does not reveal whether a user exists.
+    /// Returns a credential for an unknown user, which no password matches. It resembles a real
+    /// credential and is the same on every broker, so authentication does not reveal whether a user
+    /// exists.
     pub fn fake_credential(&self, mechanism: ScramMechanism, user: &str) -> ScramCredential {
         let secret = self.secret.as_deref().map_or(&[][..], |secret| secret);
         let bytes = |label: &str| mechanism.sign(secret, format!("{label} {user}").as_bytes());
-        let real = self.credentials[mechanism as usize].values().next();
+        let real =
+            self.credentials[mechanism as usize].values().next().map(|stored| &stored.credential);
         let random = bytes("salt").as_ref().first_chunk().copied().unwrap_or_default();
         ScramCredential {
             mechanism,
             salt: encode_salt(random),
-            iterations: real.map_or(MIN_ITERATIONS.unsigned_abs(), |(_, real)| real.iterations),
+            iterations: real.map_or(MIN_ITERATIONS.unsigned_abs(), |real| real.iterations),
             stored_key: bytes("stored").as_ref().into(),
             server_key: bytes("server").as_ref().into(),
             user_id: 0,

@@ -14,12 +14,32 @@ use super::configs::{
 };
 use super::registers::{GROUP_CONFIGS_PREFIX, delete_register, set_register, to_json};
 
-/// The names of the consumer protocol's heartbeat interval and session timeout.
-const CONSUMER_TIMERS: [&str; 2] =
-    ["consumer.heartbeat.interval.ms", "consumer.session.timeout.ms"];
+/// A group protocol's heartbeat interval and session timeout: their config names or their values.
+#[derive(Clone, Copy)]
+struct Timers<T> {
+    heartbeat_interval: T,
+    session_timeout: T,
+}
 
-/// The names of a share group's heartbeat interval and session timeout.
-const SHARE_TIMERS: [&str; 2] = ["share.heartbeat.interval.ms", "share.session.timeout.ms"];
+const CONSUMER_TIMERS: Timers<&str> = Timers {
+    heartbeat_interval: "consumer.heartbeat.interval.ms",
+    session_timeout: "consumer.session.timeout.ms",
+};
+
+const SHARE_TIMERS: Timers<&str> = Timers {
+    heartbeat_interval: "share.heartbeat.interval.ms",
+    session_timeout: "share.session.timeout.ms",
+};
+
+/// The number of heartbeats per session timeout, if the configured interval is too long.
+const FALLBACK_HEARTBEATS_PER_SESSION: u64 = 3;
+
+/// The lowest and the highest value that the broker configs allow for a group config.
+#[derive(Clone, Copy)]
+struct Bounds {
+    min: u64,
+    max: u64,
+}
 
 /// The configs that a group's coordinator applies, parsed once per change.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,10 +130,11 @@ impl<'a> GroupConfigs<'a> {
             error => error,
         });
         let Some(def) = def? else { return Ok(()) };
-        let value = self.value(def).0.into_owned();
+        let (value, _) = self.value(def);
+        let value = value.into_owned();
         apply_change(self.overrides.to_mut(), def, name, &value, change)?;
         match (self.bounds(name), self.number(name)) {
-            (Some([min, max]), value) if value < min || value > max => {
+            (Some(Bounds { min, max }), value) if value < min || value > max => {
                 Err(ConfigError::OutOfBounds { name: name.to_owned(), min, max })
             }
             _ => Ok(()),
@@ -126,7 +147,8 @@ impl<'a> GroupConfigs<'a> {
     /// Fails unless each heartbeat interval is less than its session timeout.
     pub fn validate(&self) -> Result<(), ConfigError> {
         for (protocol, timers) in [("consumer", CONSUMER_TIMERS), ("share", SHARE_TIMERS)] {
-            let [interval, timeout] = timers.map(|name| self.effective_number(name));
+            let interval = self.effective_number(timers.heartbeat_interval);
+            let timeout = self.effective_number(timers.session_timeout);
             if interval >= timeout {
                 return Err(ConfigError::InfrequentHeartbeats(protocol, interval, timeout));
             }
@@ -135,42 +157,47 @@ impl<'a> GroupConfigs<'a> {
     }
 
     /// Returns the values of the broker configs that bound a config, if there are any.
-    /// Those of `PROTOCOL.NAME` are `group.PROTOCOL.min.NAME` and `group.PROTOCOL.max.NAME`.
-    fn bounds(&self, name: &str) -> Option<[u64; 2]> {
+    /// The bounds of `PROTOCOL.NAME` are `group.PROTOCOL.min.NAME` and `group.PROTOCOL.max.NAME`.
+    fn bounds(&self, name: &str) -> Option<Bounds> {
         let (protocol, name) = name.split_once('.')?;
         let bound = |end| {
             let name = format!("group.{protocol}.{end}.{name}");
-            let name = CONFIG_DEFS.iter().filter_map(|def| def.broker).find(|it| *it == name)?;
-            Some(self.broker.parse_u64(name))
+            let exists = CONFIG_DEFS.iter().any(|def| def.broker == Some(name.as_str()));
+            exists.then(|| self.broker.parse_u64(&name))
         };
-        Some([bound("min")?, bound("max")?])
+        Some(Bounds { min: bound("min")?, max: bound("max")? })
     }
 
     fn text(&self, name: &str) -> String {
-        let def = CONFIG_DEFS.iter().find(|def| def.group == Some(name));
-        def.map(|def| self.value(def).0.trim().to_owned()).unwrap_or_default()
+        let Some(def) = CONFIG_DEFS.iter().find(|def| def.group == Some(name)) else {
+            return String::new();
+        };
+        let (value, _) = self.value(def);
+        value.trim().to_owned()
     }
 
     fn number(&self, name: &str) -> u64 {
         self.text(name).parse().unwrap_or(0)
     }
 
-    /// Returns a number, limited to the bounds if it is an override. They may have changed since it
-    /// was set.
+    /// Returns a number, limited to the bounds if it is an override. The bounds may have changed
+    /// since the override was set.
     fn effective_number(&self, name: &str) -> u64 {
         match self.overrides.get(name).and_then(|_| self.bounds(name)) {
-            Some([min, max]) => self.number(name).max(min).min(max),
+            Some(Bounds { min, max }) => self.number(name).max(min).min(max),
             None => self.number(name),
         }
     }
 
     /// Returns a heartbeat interval and a longer session timeout, in milliseconds.
-    fn timers_ms(&self, names: [&str; 2]) -> [u64; 2] {
-        match names.map(|name| self.effective_number(name)) {
-            [interval, timeout] if interval < timeout => [interval, timeout],
-            // A change of the broker's configs can conflict with a group's override.
-            [_, timeout] => [timeout / 3, timeout],
+    fn timers_ms(&self, names: Timers<&str>) -> Timers<u64> {
+        let mut heartbeat_interval = self.effective_number(names.heartbeat_interval);
+        let session_timeout = self.effective_number(names.session_timeout);
+        // A change of the broker's configs can conflict with a group's override.
+        if heartbeat_interval >= session_timeout {
+            heartbeat_interval = session_timeout / FALLBACK_HEARTBEATS_PER_SESSION;
         }
+        Timers { heartbeat_interval, session_timeout }
     }
 
     fn share_settings(&self) -> ShareSettings {
@@ -179,7 +206,7 @@ impl<'a> GroupConfigs<'a> {
         let offset_reset = OffsetReset::parse(&self.text("share.auto.offset.reset"));
         let dead_letter_topic = self.text("errors.deadletterqueue.topic.name");
         let max_members = self.broker.parse_u64("group.share.max.size");
-        let [heartbeat_interval_ms, session_timeout_ms] = self.timers_ms(SHARE_TIMERS);
+        let timers_ms = self.timers_ms(SHARE_TIMERS);
         ShareSettings {
             offset_reset: offset_reset.unwrap_or(OffsetReset::Latest),
             is_read_committed: self.text("share.isolation.level") == "read_committed",
@@ -190,8 +217,8 @@ impl<'a> GroupConfigs<'a> {
             dead_letter_topic: Some(dead_letter_topic).filter(|name| !name.is_empty()),
             copies_dead_letter_records: flag("errors.deadletterqueue.copy.record.enable"),
             max_members: max_members.try_into().unwrap_or(usize::MAX),
-            session_timeout_ms,
-            heartbeat_interval_ms,
+            session_timeout_ms: timers_ms.session_timeout,
+            heartbeat_interval_ms: timers_ms.heartbeat_interval,
         }
     }
 
@@ -199,15 +226,15 @@ impl<'a> GroupConfigs<'a> {
     pub(super) fn settings(&self) -> GroupSettings {
         let number = |name| self.broker.parse_u64(name);
         let count = |name| usize::try_from(number(name)).unwrap_or(usize::MAX);
-        let [heartbeat_interval_ms, session_timeout_ms] = self.timers_ms(CONSUMER_TIMERS);
+        let timers_ms = self.timers_ms(CONSUMER_TIMERS);
         GroupSettings {
             classic_session_timeouts_ms: number("group.min.session.timeout.ms")
                 ..=number("group.max.session.timeout.ms"),
             initial_rebalance_delay_ms: number("group.initial.rebalance.delay.ms"),
             max_classic_members: count("group.max.size"),
             max_consumer_members: count("group.consumer.max.size"),
-            session_timeout_ms,
-            heartbeat_interval_ms,
+            session_timeout_ms: timers_ms.session_timeout,
+            heartbeat_interval_ms: timers_ms.heartbeat_interval,
             max_offset_metadata_len: count("offset.metadata.max.bytes"),
             share: self.share_settings(),
         }

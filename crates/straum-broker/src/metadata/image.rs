@@ -32,22 +32,60 @@ use crate::metadata::topics::{self, INTERNAL_TOPICS, MAX_TOTAL_PARTITIONS, Topic
 /// The memory of a partition in the image and in the cleaner, in bytes.
 const PARTITION_BYTES: u64 = 96;
 
+/// The memory of a topic without its name, partitions and overrides, in bytes.
+const TOPIC_BYTES: usize = 640;
+
+/// The memory of a topic's map of overrides without their text, in bytes.
+const TOPIC_OVERRIDES_BYTES: usize = 640;
+
+/// The size of the quotes, the colon and the comma of an override in JSON, in bytes.
+const OVERRIDE_SYNTAX_BYTES: usize = r#""":"","#.len();
+
+/// The memory of a partition's manual assignment without its broker ids, in bytes.
+const ASSIGNMENT_BYTES: usize = 64;
+
+/// The memory of an ACL binding, a credential or a quota without its text, in bytes.
+const ENTRY_BYTES: u64 = 512;
+
+/// The memory of a group's map of overrides and its parsed settings without their text, in bytes.
+const GROUP_OVERRIDES_BYTES: u64 = 896;
+
 /// Estimates the memory of a topic in the image, in bytes. `configs_len` is the size of its
 /// overrides in JSON.
 fn topic_bytes(name_len: usize, partitions: u32, configs_len: usize) -> u64 {
-    let configs_bytes = if configs_len > "{}".len() { 640 + 2 * configs_len } else { 0 };
-    (640 + name_len + configs_bytes) as u64 + u64::from(partitions) * PARTITION_BYTES
+    let has_overrides = configs_len > "{}".len();
+    let configs_bytes = if has_overrides { TOPIC_OVERRIDES_BYTES + 2 * configs_len } else { 0 };
+    (TOPIC_BYTES + name_len + configs_bytes) as u64 + u64::from(partitions) * PARTITION_BYTES
+}
+
+/// Like [`topic_bytes`], for a decoded topic. It includes the topic's manual assignments.
+fn decoded_topic_bytes(topic: &Topic) -> u64 {
+    let overrides = topic.configs.overrides().iter();
+    let configs_len =
+        overrides.map(|(name, value)| name.len() + value.len() + OVERRIDE_SYNTAX_BYTES).sum();
+    let assignments = topic.replicas.assignments.values();
+    let assignment_bytes: usize =
+        assignments.map(|ids| ASSIGNMENT_BYTES + ids.len() * size_of::<i32>()).sum();
+    topic_bytes(topic.name.len(), topic.partition_count(), configs_len) + assignment_bytes as u64
 }
 
 /// Estimates the memory of an ACL binding, a credential or a quota in the image, in bytes.
 fn entry_bytes(register: &str) -> u64 {
-    512 + 3 * register.len() as u64
+    ENTRY_BYTES + 3 * register.len() as u64
 }
 
 /// Estimates the memory of a group's overrides in the image, in bytes. `json_len` is their size in
 /// JSON.
 fn group_overrides_bytes(register: &str, json_len: usize) -> u64 {
-    entry_bytes(register) + 896 + 4 * json_len as u64
+    entry_bytes(register) + GROUP_OVERRIDES_BYTES + 4 * json_len as u64
+}
+
+/// The memory of an ACL binding, a credential, a quota, or the dynamic broker configs.
+#[derive(Debug)]
+struct EntryMemory {
+    bytes: usize,
+    /// Accounts for this version's memory once a newer image has replaced it.
+    pin: OnceLock<PinGuard>,
 }
 
 /// The stored overrides of a group.
@@ -60,6 +98,18 @@ struct GroupOverrides {
     memory_bytes: u64,
     /// Accounts for this version's memory once a newer image has replaced it.
     pin: OnceLock<Arc<PinGuard>>,
+}
+
+impl GroupOverrides {
+    fn decode(register: &str, version: RegisterVersion, value: &[u8]) -> serde_json::Result<Self> {
+        Ok(Self {
+            configs: serde_json::from_slice(value)?,
+            settings: OnceLock::new(),
+            version,
+            memory_bytes: group_overrides_bytes(register, value.len()),
+            pin: OnceLock::new(),
+        })
+    }
 }
 
 /// The cluster's metadata as of one position in the journal.
@@ -83,9 +133,8 @@ pub struct MetadataImage {
     users: ScramUsers,
     revocations_version: RegisterVersion,
     client_quotas: ClientQuotas,
-    /// For each ACL binding, credential and quota, and for the dynamic broker configs, by the hash of
-    /// its register: its memory in bytes, and what accounts for that once a newer image has replaced it.
-    entry_pins: HashTrieMapSync<u64, (usize, OnceLock<PinGuard>)>,
+    /// By the hash of each entry's register name.
+    entry_pins: HashTrieMapSync<u64, EntryMemory>,
     shards: Arc<[ShardOwner; SHARD_COUNT]>,
 }
 
@@ -137,11 +186,13 @@ impl MetadataImage {
         let stored = engine.register(register);
         let value = stored.map(|(_, value)| value);
         let unreadable = |error: serde_json::Error| UnreadableRegister::new(register, &error);
-        if [ACL_PREFIX, USER_PREFIX, QUOTA_PREFIX].iter().any(|it| register.starts_with(it))
+        let has_prefix = |prefix| register.starts_with(prefix);
+        if [ACL_PREFIX, USER_PREFIX, QUOTA_PREFIX].into_iter().any(has_prefix)
             || register == BROKER_CONFIGS
         {
             Arc::make_mut(image).pin_replaced_entry(register, value);
         }
+
         if let Some(name) = register.strip_prefix(TOPIC_PREFIX) {
             let previous = image.topic(name);
             let decode = |stored| Topic::decode(name, &stored, &image.broker_configs, previous);
@@ -182,16 +233,7 @@ impl MetadataImage {
             }
             image.propagate_broker_configs();
         } else if let Some(id) = register.strip_prefix(GROUP_CONFIGS_PREFIX) {
-            let decode = |(version, value): (_, &[u8])| {
-                let memory_bytes = group_overrides_bytes(register, value.len());
-                Ok(GroupOverrides {
-                    configs: serde_json::from_slice(value)?,
-                    settings: OnceLock::new(),
-                    version,
-                    memory_bytes,
-                    pin: OnceLock::new(),
-                })
-            };
+            let decode = |(version, value)| GroupOverrides::decode(register, version, value);
             let overrides = stored.map(decode).transpose().map_err(unreadable)?;
             Arc::make_mut(image).set_group_overrides(id, overrides);
         } else if register == REVOCATIONS {
@@ -213,15 +255,16 @@ impl MetadataImage {
         self.memory_bytes -= before.saturating_sub(after) as u64 * entry_bytes(register);
     }
 
+    /// Counts the previous version of an entry as pinned, for as long as an older image has it.
     fn pin_replaced_entry(&mut self, register: &str, new_value: Option<&[u8]>) {
         let key = FixedState::default().hash_one(register);
-        if let Some((bytes, pin)) = self.entry_pins.get(&key) {
+        if let Some(EntryMemory { bytes, pin }) = self.entry_pins.get(&key) {
             pin.get_or_init(|| self.pinned_memory.track(*bytes));
         }
         self.entry_pins.remove_mut(&key);
         if let Some(value) = new_value {
             let bytes = lossless_cast(entry_bytes(register) + value.len() as u64);
-            self.entry_pins.insert_mut(key, (bytes, OnceLock::new()));
+            self.entry_pins.insert_mut(key, EntryMemory { bytes, pin: OnceLock::new() });
         }
     }
 
@@ -265,16 +308,9 @@ impl MetadataImage {
     }
 
     fn set_topic(&mut self, name: &str, topic: Option<Topic>) {
-        let bytes = |topic: &Topic| {
-            let overrides = topic.configs.overrides().iter();
-            let configs_len = overrides.map(|(name, value)| name.len() + value.len() + 6).sum();
-            let assignments = topic.replicas.assignments.values();
-            topic_bytes(name.len(), topic.partition_count(), configs_len)
-                + assignments.map(|ids| 64 + 4 * ids.len() as u64).sum::<u64>()
-        };
         if let Some(previous) = self.topics_by_name.get(name).cloned() {
             self.total_partitions -= previous.partition_count();
-            let previous_bytes = bytes(&previous);
+            let previous_bytes = decoded_topic_bytes(&previous);
             self.memory_bytes -= previous_bytes;
             previous
                 .pin
@@ -283,8 +319,9 @@ impl MetadataImage {
             self.topics_by_name.remove_mut(name);
         }
         if let Some(topic) = topic.map(Arc::new) {
+            assert_eq!(&*topic.name, name);
             self.total_partitions += topic.partition_count();
-            self.memory_bytes += bytes(&topic);
+            self.memory_bytes += decoded_topic_bytes(&topic);
             self.topics_by_id.insert_mut(topic.id, Arc::clone(&topic));
             self.topics_by_name.insert_mut(Arc::clone(&topic.name), topic);
         }

@@ -12,6 +12,17 @@ use tokio::time::Instant;
 use crate::metadata::security_protocol::SecurityProtocol;
 use crate::metadata::topics::Topic;
 
+/// The lowest node id that is derived from an address. A standalone broker's default id is lower.
+const MIN_DERIVED_NODE_ID: i32 = Node::STANDALONE_ID + 1;
+
+/// A listener as it is advertised.
+#[derive(Clone, Copy)]
+struct Listener<'a> {
+    protocol: SecurityProtocol,
+    host: &'a str,
+    port: u16,
+}
+
 /// A broker's advertised addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BrokerAddress {
@@ -41,33 +52,32 @@ impl BrokerAddress {
     pub fn node_id(&self) -> i32 {
         let checksum = crc32c::crc32c(self.host.as_bytes());
         let checksum = crc32c::crc32c_append(checksum, &self.port.to_be_bytes());
-        self.id.unwrap_or((checksum >> 1).cast_signed().max(2))
+        self.id.unwrap_or((checksum >> 1).cast_signed().max(MIN_DERIVED_NODE_ID))
     }
 
-    /// Returns the protocol, host and port of each listener.
-    fn listeners(&self) -> impl Iterator<Item = (SecurityProtocol, &str, u16)> {
+    fn listeners(&self) -> impl Iterator<Item = Listener<'_>> {
         let additional =
             self.additional_listeners.iter().map(|(host, port)| (host.as_str(), *port));
         let endpoints = iter::once((self.host.as_str(), self.port)).chain(additional);
         let protocols =
             self.protocols.iter().copied().chain(iter::repeat(SecurityProtocol::default()));
-        endpoints.zip(protocols).map(|((host, port), protocol)| (protocol, host, port))
+        endpoints.zip(protocols).map(|((host, port), protocol)| Listener { protocol, host, port })
     }
 
     /// Describes why clients could not tell this broker from another, to follow "advertise" in a
     /// message. Returns `None` if they can.
     pub fn find_conflict(&self, other: &Self) -> Option<String> {
-        let is_shared = |(_, host, port): &(_, &str, u16)| {
-            other.listeners().any(|(_, other_host, other_port)| {
-                host.eq_ignore_ascii_case(other_host) && *port == other_port
-            })
+        let is_used_by_other = |own: &Listener<'_>| {
+            let mut others = other.listeners();
+            others.any(|other| own.host.eq_ignore_ascii_case(other.host) && own.port == other.port)
         };
-        if let Some((_, host, port)) = self.listeners().find(is_shared) {
+        if let Some(Listener { host, port, .. }) = self.listeners().find(is_used_by_other) {
             return Some(format!("the same address, {host}:{port}"));
         }
         let id = self.node_id();
         (id == other.node_id()).then(|| {
-            let [own, other] = [self, other].map(|it| format!("{}:{}", it.host, it.port));
+            let [own, other] =
+                [self, other].map(|broker| format!("{}:{}", broker.host, broker.port));
             format!("{own} and {other} with the same node id, {id}")
         })
     }
@@ -75,37 +85,45 @@ impl BrokerAddress {
     /// Returns the key that matches a listener with its counterparts on other brokers. Brokers may
     /// have different listeners, which allows rolling changes.
     pub fn listener_key(&self, listener: usize) -> ListenerKey {
-        let protocols = || self.listeners().map(|(protocol, ..)| protocol);
+        let protocols = || self.listeners().map(|listener| listener.protocol);
         let protocol = protocols().nth(listener).unwrap_or_default();
-        (protocol, protocols().take(listener).filter(|earlier| *earlier == protocol).count())
+        let index = protocols().take(listener).filter(|earlier| *earlier == protocol).count();
+        ListenerKey { protocol, index }
     }
 
     /// Returns the advertised host and port of a listener, or `None` if this broker has no such
     /// listener.
-    fn endpoint(&self, (key_protocol, index): ListenerKey) -> Option<(&str, u16)> {
-        let mut matching = self.listeners().filter(|(protocol, ..)| *protocol == key_protocol);
-        matching.nth(index).map(|(_, host, port)| (host, port))
+    fn endpoint(&self, key: ListenerKey) -> Option<(&str, u16)> {
+        let mut matching = self.listeners().filter(|listener| listener.protocol == key.protocol);
+        matching.nth(key.index).map(|listener| (listener.host, listener.port))
     }
 
     /// Returns the address for inter-broker connections, preferring TLS.
     pub fn peer_address(&self, id: i32) -> PeerAddress {
-        let with_tls = self.listeners().find(|(protocol, ..)| protocol.has_tls());
-        let (host, port) =
-            with_tls.map_or((&*self.host, self.port), |(_, host, port)| (host, port));
-        PeerAddress { id, host: host.to_owned(), port, has_tls: with_tls.is_some() }
+        let with_tls = self.listeners().find(|listener| listener.protocol.has_tls());
+        match with_tls {
+            Some(Listener { host, port, .. }) => {
+                PeerAddress { id, host: host.to_owned(), port, has_tls: true }
+            }
+            None => PeerAddress { id, host: self.host.clone(), port: self.port, has_tls: false },
+        }
     }
 
     /// Formats the protocols of all listeners, in sorted order.
     pub fn format_protocols(&self) -> String {
-        let mut names: Vec<_> = self.listeners().map(|(protocol, ..)| protocol.name()).collect();
+        let mut names: Vec<_> = self.listeners().map(|listener| listener.protocol.name()).collect();
         names.sort_unstable();
         names.join(", ")
     }
 }
 
-/// Identifies a listener across brokers: its protocol, and its index among the listeners with that
-/// protocol.
-pub type ListenerKey = (SecurityProtocol, usize);
+/// Identifies a listener across brokers.
+#[derive(Clone, Copy, Debug)]
+pub struct ListenerKey {
+    protocol: SecurityProtocol,
+    /// The listener's index among the listeners with the same protocol.
+    index: usize,
+}
 
 /// A broker's address for inter-broker connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -160,11 +178,11 @@ impl Node {
 }
 
 /// Returns the weight of a broker for a partition. The live broker with the highest weight is the
-/// leader: the first of the partition's assignment, or else the one that rendezvous hashing selects.
-/// All builds must compute the same result.
+/// leader: the first broker of the partition's assignment, or else the broker that rendezvous
+/// hashing selects. All builds must compute the same result.
 pub(crate) fn leader_weight(id: i32, topic: &Topic, partition: i32) -> u64 {
     let assigned = topic.replicas.assignments.get(&partition);
-    if let Some(position) = assigned.and_then(|ids| ids.iter().position(|it| *it == id)) {
+    if let Some(position) = assigned.and_then(|ids| ids.iter().position(|other| *other == id)) {
         return u64::MAX - position as u64;
     }
     let mut key = [0; 24];

@@ -25,7 +25,7 @@ static REGISTER_NAMES: LazyLock<Vec<String>> = LazyLock::new(|| {
     (0..SHARD_COUNT).map(|shard| format!("{COORDINATOR_PREFIX}{shard:02}")).collect()
 });
 
-/// A set of consumer groups and transactional ids that share a coordinator.
+/// A set of consumer groups and transactional ids that have the same coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Shard(usize);
 
@@ -72,8 +72,8 @@ impl Shard {
         let quota = SHARD_COUNT.div_ceil(brokers.len().max(1));
         let mut counts = BTreeMap::new();
         let assign = |shard: Self| {
-            let free =
-                brokers.iter().filter(|(id, _)| counts.get(id).is_none_or(|count| *count < quota));
+            let is_below_quota = |id: &i32| counts.get(id).is_none_or(|count| *count < quota);
+            let free = brokers.iter().filter(|(id, _)| is_below_quota(id));
             let (id, _) = free.max_by_key(|(id, node_id)| (shard.weight(*node_id), *id))?;
             *counts.entry(*id).or_insert(0) += 1;
             Some((shard, *id))

@@ -1,5 +1,5 @@
 //! Topics. Each is one register of the journal, and each partition is a log named by the topic id,
-//! so a recreated topic shares nothing with its predecessor.
+//! so a recreated topic has nothing in common with its predecessor.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -43,8 +43,8 @@ pub struct Topic {
     pub replicas: Arc<ReplicaPlacement>,
     /// The name of each partition's log, by partition index.
     pub logs: Arc<[Box<str>]>,
-    /// This process's counters, which all versions of the topic share. They are not part of the
-    /// state, and are kept here so that they need no lookup and are deleted with the topic.
+    /// This process's counters, which are the same in all versions of the topic. They are not part
+    /// of the state, and are kept here so that they need no lookup and are deleted with the topic.
     pub traffic: Arc<TopicTraffic>,
     /// Accounts for this version's memory once a newer image has replaced it.
     pub(super) pin: OnceLock<Arc<PinGuard>>,
@@ -122,7 +122,7 @@ pub fn push_upsert_command(
 }
 
 impl Topic {
-    /// Decodes a topic's register. Log names are shared with `previous` if they are unchanged.
+    /// Decodes a topic's register. The log names of `previous` are reused if they are unchanged.
     pub(super) fn decode(
         name: &str,
         stored: &StoredTopic<'_>,
@@ -155,10 +155,16 @@ impl Topic {
 
     #[cfg(test)]
     pub(crate) fn with_replicas(id: Uuid, replicas: ReplicaPlacement) -> Self {
-        let configs = TopicConfigs::default();
-        let replicas = Arc::new(replicas);
-        let (logs, traffic, pin) = Default::default();
-        Self { name: "t".into(), id, version: 1, configs, replicas, logs, traffic, pin }
+        Self {
+            name: "t".into(),
+            id,
+            version: 1,
+            configs: TopicConfigs::default(),
+            replicas: Arc::new(replicas),
+            logs: Arc::default(),
+            traffic: Arc::default(),
+            pin: OnceLock::new(),
+        }
     }
 
     /// Returns the number of partitions, from 1 to [`MAX_PARTITIONS`].
