@@ -100,7 +100,8 @@ impl fmt::Display for WriteError {
             Self::Conflict => f.write_str("a concurrent change took precedence; retry"),
             Self::Rejected(reason) => reason.fmt(f),
             Self::StateFull => f.write_str(
-                "the broker has no memory for more topics, offsets or producers; raise its --memory",
+                "the broker has no memory for more topics, offsets or producers; raise its \
+                 --memory",
             ),
             Self::TransactionTooLarge => f.write_str("the transaction is too large"),
             Self::Unavailable => f.write_str("storage is unavailable; the change may still apply"),
@@ -267,7 +268,8 @@ impl Broker {
                 Ok(()) => _ = broker.local_engine().sync(now)?,
                 Err(error) => tracing::warn!(
                     %error,
-                    "cannot store the changed broker configs; the previous values apply until there is disk space"
+                    "cannot store the changed broker configs; the previous values apply until \
+                     there is disk space"
                 ),
             }
         }

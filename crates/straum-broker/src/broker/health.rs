@@ -67,7 +67,8 @@ impl StorageHealth {
             tracing::error!(
                 %file,
                 %error,
-                "stored data is corrupt or missing; run `straum storage verify` to list the affected records"
+                "stored data is corrupt or missing; run `straum storage verify` to list the \
+                 affected records"
             );
         }
         true

@@ -762,7 +762,8 @@ impl ClusterJournal {
             tracing::warn!(
                 bytes,
                 limit_bytes,
-                "produce requests fail once the segment list is full; delete topics or reduce their retention"
+                "produce requests fail once the segment list is full; delete topics or reduce \
+                 their retention"
             );
         }
     }

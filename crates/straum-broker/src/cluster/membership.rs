@@ -278,7 +278,8 @@ impl Membership {
                     this_broker,
                     other_broker,
                     conflict,
-                    "a newer broker advertises a conflicting address or node id and will exit; give each broker its own --advertise address and --node-id"
+                    "a newer broker advertises a conflicting address or node id and will exit; \
+                     give each broker its own --advertise address and --node-id"
                 );
             }
         }
@@ -561,7 +562,8 @@ impl Membership {
             tracing::warn!(
                 protocols,
                 peer_protocols,
-                "brokers have different listener protocols; a client sees only the brokers that offer its protocol"
+                "brokers have different listener protocols; a client sees only the brokers that \
+                 offer its protocol"
             );
         }
     }
