@@ -8,11 +8,11 @@ use straum_storage::metrics::{LATENCY_BUCKETS, MIN_LATENCY_SECONDS};
 
 use super::{ApiNameLabel, Metrics, RequestLabels};
 
-/// A histogram of latencies. Those of different periods or brokers can be added.
+/// A histogram of latencies. The histograms of different periods or brokers can be added.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Latencies {
     sum_seconds: f64,
-    /// The number of requests up to each bucket's bound. The last bucket has none.
+    /// The number of requests up to each bucket's bound. The last bucket has no bound.
     cumulative: [u32; LATENCY_BUCKETS as usize + 1],
 }
 
@@ -23,7 +23,7 @@ impl Metrics {
         let labels = RequestLabels { request: ApiNameLabel(ApiKey::Produce as i16) };
         let mut registry = Registry::default();
         let mut text = String::new();
-        registry.register("produce", "", self.0.requests.get_or_create(&labels).clone());
+        registry.register("produce", "", self.0.requests.seconds.get_or_create(&labels).clone());
         encode(&mut text, &registry).ok();
         let values = |name| {
             let lines = text.lines().filter(move |line| line.starts_with(name));
@@ -79,7 +79,7 @@ impl Latencies {
                 return Some(lower + (upper - lower) * (rank - below) / (count - below));
             }
             lower = upper;
-            upper = 2.0 * upper;
+            upper *= 2.0;
             below = count;
         }
         Some(lower)

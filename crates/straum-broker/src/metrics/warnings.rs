@@ -67,12 +67,16 @@ impl<S: Subscriber> Layer<S> for RecentWarningsLayer {
         }
         let mut line = LineFormatter(String::new());
         event.record(&mut line);
-        let message = line.0[..line.0.floor_char_boundary(MAX_LINE_BYTES)].to_owned();
+        let LineFormatter(line) = line;
+        let message = line[..line.floor_char_boundary(MAX_LINE_BYTES)].to_owned();
+
+        // A repeated line moves to the front, and keeps its count.
         let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
         let index = recent.iter().position(|warning| warning.message == message);
         let count = index.and_then(|index| recent.remove(index)).map_or(0, |warning| warning.count);
         recent.truncate(MAX_LINES - 1);
         recent.push_front(Warning { time_ms: system::now().time_ms, count: count + 1, message });
+
         let mut audit_lines = 0;
         recent.retain(|warning| {
             audit_lines += usize::from(warning.is_audit_event());

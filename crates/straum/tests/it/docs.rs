@@ -140,9 +140,9 @@ fn metrics_reference_is_up_to_date() {
     metrics.set_certificate_expiry(0);
     metrics.storage().set_postgres_durability(true, true, None, 1);
     let sampled = metrics.to_open_metrics();
-    let of_broker = read_repository_file("crates/straum-broker/src/metrics.rs");
+    let of_broker = read_repository_file("crates/straum-broker/src/metrics/instruments.rs");
     let of_storage = read_repository_file("crates/straum-storage/src/metrics.rs");
-    let registered = of_broker.matches("register(metrics,").count()
+    let registered = of_broker.matches("registry.register").count()
         + of_storage.matches("registry.register").count();
     assert_eq!(sampled.matches("# HELP straum_").count(), registered + 1, "record a sample above");
     response += &sampled;
