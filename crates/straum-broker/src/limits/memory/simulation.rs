@@ -1,7 +1,8 @@
 //! A seeded simulation of clients that compete for a [`MemoryBudget`], in virtual time. It checks
 //! liveness: a well-behaved client is served beside them, and their own requests end.
 //!
-//! To run more seeds: `STRAUM_SEEDS=100 cargo test --release -p straum --lib memory::simulation`
+//! To run 100 seeds:
+//! `STRAUM_TEST_SCALE=100 cargo test --release -p straum-broker --lib memory::simulation`
 
 use std::ops::Range;
 
@@ -216,8 +217,7 @@ async fn simulate(seed: u64, fleets: &[Fleet], bytes: usize) {
 }
 
 fn seeds() -> impl Iterator<Item = (u64, Rng)> {
-    let seeds = std::env::var("STRAUM_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
-    (1..=seeds.unwrap_or(1)).map(|seed| (seed, Rng::with_seed(seed)))
+    (1..=u64::from(straum_test_scale::scaled(1))).map(|seed| (seed, Rng::with_seed(seed)))
 }
 
 fn hostile_fleets(rng: &mut Rng, max_hosts: usize) -> Vec<Fleet> {
