@@ -51,19 +51,48 @@ const MAX_WATCHED_BYTES: usize = 1024 * 1024;
 /// The memory of a watched partition without its group id, in bytes.
 const WATCHED_PARTITION_BYTES: usize = 96;
 
-/// Produced bytes, produced records, fetched bytes and fetched records.
+/// What clients have produced and fetched. In JSON it is an array of the counts, in this order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Traffic(pub [u64; 4]);
+#[serde(from = "[u64; 4]", into = "[u64; 4]")]
+pub struct Traffic {
+    produced_bytes: u64,
+    produced_records: u64,
+    fetched_bytes: u64,
+    fetched_records: u64,
+}
+
+impl From<[u64; 4]> for Traffic {
+    fn from([produced_bytes, produced_records, fetched_bytes, fetched_records]: [u64; 4]) -> Self {
+        Self { produced_bytes, produced_records, fetched_bytes, fetched_records }
+    }
+}
+
+impl From<Traffic> for [u64; 4] {
+    fn from(traffic: Traffic) -> Self {
+        let Traffic { produced_bytes, produced_records, fetched_bytes, fetched_records } = traffic;
+        [produced_bytes, produced_records, fetched_bytes, fetched_records]
+    }
+}
 
 impl Traffic {
     fn of(topic: &Topic) -> Self {
         let produced = &topic.traffic.produced;
         let fetched = &topic.traffic.fetched;
-        Self([produced.bytes(), produced.records(), fetched.bytes(), fetched.records()])
+        Self {
+            produced_bytes: produced.bytes(),
+            produced_records: produced.records(),
+            fetched_bytes: fetched.bytes(),
+            fetched_records: fetched.records(),
+        }
     }
 
     fn combine(self, other: Self, operation: impl Fn(u64, u64) -> u64) -> Self {
-        Self(std::array::from_fn(|index| operation(self.0[index], other.0[index])))
+        Self {
+            produced_bytes: operation(self.produced_bytes, other.produced_bytes),
+            produced_records: operation(self.produced_records, other.produced_records),
+            fetched_bytes: operation(self.fetched_bytes, other.fetched_bytes),
+            fetched_records: operation(self.fetched_records, other.fetched_records),
+        }
     }
 
     /// Returns the sum of both.
@@ -81,8 +110,7 @@ impl Traffic {
     }
 
     fn bytes(&self) -> u64 {
-        let [produced, _, fetched, _] = self.0;
-        produced.saturating_add(fetched)
+        self.produced_bytes.saturating_add(self.fetched_bytes)
     }
 }
 
