@@ -47,7 +47,7 @@ use crate::limits::allotments::MemoryAllotments;
 use crate::metadata::acls::AclOptions;
 use crate::metadata::clients::Client;
 use crate::metadata::cluster_name::{self, ClusterNameMismatch};
-use crate::metadata::cluster_version::SupportedVersions;
+use crate::metadata::cluster_version::{SupportedVersions, VersionLimit};
 use crate::metadata::configs::ConfigMap;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::{BrokerAddress, Node};
@@ -482,12 +482,14 @@ impl Broker {
         }
     }
 
-    /// Returns the highest cluster version that all registered brokers support, and the node id of
-    /// one that supports no higher.
-    pub fn max_cluster_version(&self) -> (u16, i32) {
+    /// Returns the highest cluster version that all registered brokers support, with a broker that
+    /// supports no higher version.
+    pub fn max_cluster_version(&self) -> VersionLimit {
+        let own =
+            VersionLimit { max_level: self.options.cluster_versions.max, node_id: self.node_id() };
         let registered = registered_cluster_versions(self.engine());
         let others = registered.filter(|_| self.membership().is_some());
-        others.fold((self.options.cluster_versions.max, self.node_id()), Ord::min)
+        others.fold(own, Ord::min)
     }
 
     /// Returns the number of live brokers, including this one.

@@ -188,6 +188,15 @@ pub struct Stall {
     pub duration_ms: u64,
 }
 
+/// The entries of a collection that may have been cut to a limit.
+#[derive(Debug, Default)]
+pub struct Excerpt<T> {
+    /// The entries that were kept.
+    pub entries: T,
+    /// Whether no entry was left out.
+    pub is_complete: bool,
+}
+
 /// A partition in which a group has lag.
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct WatchedPartition {
@@ -365,15 +374,15 @@ impl Activity {
         self.state().samples.iter().map(to_point).collect()
     }
 
-    /// Returns the traffic of the busiest topics in the last sample, and whether no other had any.
-    pub fn topic_traffic(&self, image: &MetadataImage) -> (BTreeMap<String, Traffic>, bool) {
+    /// Returns the traffic of the busiest topics in the last sample.
+    pub fn topic_traffic(&self, image: &MetadataImage) -> Excerpt<BTreeMap<String, Traffic>> {
         let state = self.state();
-        let Some(Sample { topics, .. }) = state.samples.back() else { return Default::default() };
+        let Some(Sample { topics, .. }) = state.samples.back() else { return Excerpt::default() };
         let named = topics
             .entries
             .iter()
             .filter_map(|(id, traffic)| Some((image.topic_by_id(*id)?.name.to_string(), *traffic)));
-        (named.collect(), topics.is_complete)
+        Excerpt { entries: named.collect(), is_complete: topics.is_complete }
     }
 
     /// Returns the most brokers that were live at once in the last ten minutes.
@@ -392,8 +401,8 @@ impl Activity {
         state.sampled_at_ms.saturating_sub(state.watched_since_ms)
     }
 
-    /// Returns the stalls that have lasted for two samples or more, and whether those are all.
-    pub fn stalls(&self) -> (Vec<Stall>, bool) {
+    /// Returns the stalls that have lasted for two samples or more.
+    pub fn stalls(&self) -> Excerpt<Vec<Stall>> {
         let state = self.state();
         let lasting =
             state.watched.iter().filter(|(_, progress)| progress.since_ms < state.sampled_at_ms);
@@ -404,7 +413,7 @@ impl Activity {
             committed_offset: progress.committed_offset,
             duration_ms: state.sampled_at_ms - progress.since_ms,
         });
-        (stalls.collect(), !state.has_unwatched)
+        Excerpt { entries: stalls.collect(), is_complete: !state.has_unwatched }
     }
 }
 

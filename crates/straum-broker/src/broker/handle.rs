@@ -431,7 +431,8 @@ impl BrokerHandle {
     /// reconnect, because `secret` has been rotated or its address has been forgotten.
     pub async fn receive_from_peer(
         &self,
-        (peer, secret): (i32, ClusterSecret),
+        peer: i32,
+        secret: ClusterSecret,
         is_introduction: bool,
         message: bytes::Bytes,
     ) -> bool {

@@ -23,7 +23,7 @@ use crate::cluster::failure_detector::FailureDetector;
 use crate::cluster::handshake;
 use crate::groups::Groups;
 use crate::metadata::clients::CONSOLE_LISTENER;
-use crate::metadata::cluster_version::SupportedVersions;
+use crate::metadata::cluster_version::{SupportedVersions, VersionLimit};
 use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::{BrokerAddress, Node, PeerAddress, leader_weight};
 use crate::metadata::registers::{
@@ -165,11 +165,14 @@ fn broker_register(id: i32) -> String {
     format!("{BROKER_PREFIX}{id}")
 }
 
-/// Returns the highest supported cluster version and the node id of each registered broker.
-pub fn registered_cluster_versions(engine: &Engine) -> impl Iterator<Item = (u16, i32)> {
+/// Returns the highest supported cluster version of each registered broker.
+pub fn registered_cluster_versions(engine: &Engine) -> impl Iterator<Item = VersionLimit> {
     let values = engine.registers(BROKER_PREFIX).map(|(_, _, value)| value);
     let registrations = values.flat_map(serde_json::from_slice::<Registration>);
-    registrations.map(|broker| (broker.max_cluster_version, broker.address.node_id()))
+    registrations.map(|broker| VersionLimit {
+        max_level: broker.max_cluster_version,
+        node_id: broker.address.node_id(),
+    })
 }
 
 /// Builds the write batch that assigns a shard to a broker, unless it has moved since `image`.

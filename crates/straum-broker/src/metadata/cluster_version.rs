@@ -52,6 +52,15 @@ impl SupportedVersions {
     }
 }
 
+/// The highest cluster version that a broker supports. Limits sort by that version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct VersionLimit {
+    /// The version.
+    pub max_level: u16,
+    /// The broker's node id.
+    pub node_id: i32,
+}
+
 /// The stored cluster version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClusterVersion {

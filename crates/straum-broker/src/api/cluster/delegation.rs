@@ -19,7 +19,7 @@ use straum_protocol::acl::Operation;
 
 use crate::api::server::ServerState;
 use crate::api::session::Session;
-use crate::broker::activity::{ChartSubject, Point, Stall, Traffic};
+use crate::broker::activity::{ChartSubject, Excerpt, Point, Stall, Traffic};
 use crate::metadata::acls::{Acls, Resource};
 use crate::metadata::clients::{CONSOLE_LISTENER, Client};
 use crate::metadata::registers::to_json;
@@ -157,9 +157,10 @@ impl Report {
             image.acls().is_authorized(client.identity(), Operation::Describe, resource)
         };
         let chart = query.chart.as_ref().filter(|chart| may_describe(chart.resource()));
-        let (mut topic_traffic, has_all_traffic) = server.activity.topic_traffic(&image);
+        let Excerpt { entries: mut topic_traffic, is_complete: has_all_traffic } =
+            server.activity.topic_traffic(&image);
         topic_traffic.retain(|topic, _| may_describe(Resource::Topic(topic)));
-        let (mut stalls, has_all_stalls) = server.activity.stalls();
+        let Excerpt { entries: mut stalls, is_complete: has_all_stalls } = server.activity.stalls();
         stalls.retain(|stall| {
             may_describe(Resource::Group(&stall.group))
                 && may_describe(Resource::Topic(&stall.topic))

@@ -37,11 +37,8 @@ pub(crate) async fn handle(call: &ApiCall, session: &mut Session) -> Option<Pend
     if let Some(lease) = session.lease.take() {
         lease.release();
     }
-    let received = broker.receive_from_peer(
-        (connection.initiator, connection.secret),
-        is_introduction,
-        message,
-    );
+    let received =
+        broker.receive_from_peer(connection.initiator, connection.secret, is_introduction, message);
     received.await.then(|| ready_response(Ok(None)))
 }
 

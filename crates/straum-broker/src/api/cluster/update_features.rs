@@ -13,7 +13,7 @@ use crate::api::call::{ApiCall, CloseConnection};
 use crate::api::errors::{ApiError, ErrorFields};
 use crate::broker::Broker;
 use crate::metadata::acls::Resource;
-use crate::metadata::cluster_version::ClusterVersion;
+use crate::metadata::cluster_version::{ClusterVersion, VersionLimit};
 use crate::metadata::registers::{CLUSTER_VERSION, set_register};
 
 /// The first version without a result for each feature.
@@ -67,7 +67,7 @@ pub(crate) async fn handle(
 fn validate(
     update: &FeatureUpdateKey,
     current: ClusterVersion,
-    (max_level, limiting_broker): (u16, i32),
+    VersionLimit { max_level, node_id: limiting_broker }: VersionLimit,
 ) -> Result<(), ApiError> {
     let name = update.feature.as_str();
     let requested = update.max_version_level;
