@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::fs;
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use kafka_protocol::messages::ApiKey;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 use straum_client::connection::{Connection, Connector, Endpoint};
 use straum_client::membership::Membership;
@@ -22,12 +22,11 @@ use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::cli::serve_in;
+use crate::broker_process::{
+    BINARY, BrokerProcess, ChildProcess, free_port, isolated_command, serve_command,
+};
 use crate::common::{Client, NON_IDEMPOTENT, TxnProducer, batch, compressed_batch};
-use crate::process::{BrokerProcess, free_port, isolated_command, serve_command};
 use crate::tls::CertificateAuthority;
-
-const BINARY: &str = env!("CARGO_BIN_EXE_straum");
 
 const TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -45,7 +44,7 @@ impl Cluster {
         let dir = TempDir::new().unwrap();
         let store = format!("--store=file://{}/store", dir.path().display());
         let options = if count > 1 { &[options, &[&store]].concat() } else { options };
-        let brokers = (0..count).map(|_| serve_in(dir.path(), options).0).collect();
+        let brokers = (0..count).map(|_| BrokerProcess::start_in(dir.path(), options)).collect();
         let cluster = Self { brokers, dir };
         while cluster.json("cluster status")["brokers"].as_array().unwrap().len() < count {}
         cluster
@@ -95,36 +94,9 @@ impl Cluster {
         assert!(code == expected_code && is_clear, "{script}: exit code {code}: {stderr}");
     }
 
-    fn spawn(&self, arguments: &str) -> Process {
+    fn spawn(&self, arguments: &str) -> ChildProcess {
         let mut shell = self.shell(&format!("exec straum {arguments}"));
-        Process(shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap())
-    }
-}
-
-/// A running command that is killed on drop.
-struct Process(Child);
-
-impl Process {
-    fn read_line(&mut self) -> String {
-        let mut line = String::new();
-        BufReader::with_capacity(1, self.0.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
-        line
-    }
-
-    fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.0), signal).unwrap();
-    }
-
-    fn terminate(&mut self) -> Option<i32> {
-        self.signal(Signal::TERM);
-        self.0.wait().unwrap().code()
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        self.0.kill().ok();
-        self.0.wait().ok();
+        ChildProcess::spawn(shell.stdin(Stdio::piped()).stdout(Stdio::piped()))
     }
 }
 
@@ -409,8 +381,8 @@ fn produce_splits_batches_that_the_topic_rejects_and_keeps_the_order() {
 
     let mut consumer = cluster.spawn("topic consume t --json");
     consumer.read_line();
-    drop(consumer.0.stdout.take());
-    assert_eq!(consumer.0.wait().unwrap().code(), Some(0), "a closed pipe is no failure");
+    drop(consumer.stdout.take());
+    assert_eq!(consumer.wait_for_exit(), Some(0), "a closed pipe is no failure");
 }
 
 #[test]
@@ -420,18 +392,15 @@ fn pipeline_survives_a_restart_and_commits_on_sigterm() {
     let mut producer = cluster.spawn("topic produce t");
     let mut consumer = cluster.spawn("topic consume t --group g");
     let mut pass_through = |line: &str| {
-        producer.0.stdin.as_mut().unwrap().write_all(line.as_bytes()).unwrap();
+        producer.stdin.as_mut().unwrap().write_all(line.as_bytes()).unwrap();
         assert_eq!(consumer.read_line(), line);
     };
     pass_through("before\n");
     let listen = format!("--listen={}", cluster.address());
     let port = cluster.brokers.pop().unwrap().port;
-    let child = serve_command()
-        .current_dir(&cluster.dir)
-        .args([&*listen, "--monitor=127.0.0.1:0"])
-        .spawn()
-        .unwrap();
-    cluster.brokers.push(BrokerProcess { child, port });
+    let mut restart = serve_command();
+    restart.current_dir(&cluster.dir).args([&*listen, "--monitor=127.0.0.1:0"]);
+    cluster.brokers.push(BrokerProcess::spawn(&mut restart, port));
     pass_through("after\n");
     assert_eq!(consumer.terminate(), Some(0));
     let group = cluster.json("group describe g");
@@ -475,7 +444,7 @@ fn consumer_neither_reads_nor_commits_to_a_recreated_topic() {
     cluster
         .run("straum topic delete t --yes; straum topic create t; seq 3 | straum topic produce t");
     consumer.signal(Signal::CONT);
-    assert_eq!((consumer.read_line(), consumer.0.wait().unwrap().code()), (String::new(), Some(5)));
+    assert_eq!((consumer.read_line(), consumer.wait_for_exit()), (String::new(), Some(5)));
     assert_eq!(cluster.run("straum topic consume t --group g --until-end"), "1\n2\n3\n");
 }
 
@@ -503,7 +472,7 @@ fn member_that_is_removed_while_stdout_is_blocked_repeats_nothing() {
     let mut consumer = cluster.spawn("topic consume t --group g --until-end");
     let mut lines = consumer.read_line();
     while cluster.json("group describe g")["members"] != json!([]) {}
-    consumer.0.stdout.take().unwrap().read_to_string(&mut lines).unwrap();
+    consumer.stdout.take().unwrap().read_to_string(&mut lines).unwrap();
     assert_eq!(sorted_numbers(&lines), (1..=500).collect::<Vec<_>>());
 }
 

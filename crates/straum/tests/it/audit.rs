@@ -1,7 +1,5 @@
 //! The audit events in the log of a broker process.
 
-use std::io::Read;
-
 use kafka_protocol::messages::alter_configs_request::AlterConfigsResource;
 use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
 use kafka_protocol::messages::delete_records_request::{
@@ -11,23 +9,19 @@ use kafka_protocol::messages::leave_group_request::MemberIdentity;
 use kafka_protocol::messages::{
     AlterConfigsRequest, DeleteAclsRequest, DeleteRecordsRequest, LeaveGroupRequest,
 };
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use straum_protocol::acl::Operation;
 use tempfile::TempDir;
 
-use crate::cli::serve_in;
+use crate::broker_process::BrokerProcess;
 use crate::common::{
     ConfigResource, NON_IDEMPOTENT, alter_credentials_request, batch, create_topic_request,
     group_id, join_group_request, produce_request, str_bytes, topic_name, topic_resource,
 };
-use crate::process::BrokerProcess;
 
 /// Stops a broker, and returns its audit events as lines.
-fn stop_and_read_events(mut broker: BrokerProcess) -> Vec<String> {
-    kill_process(Pid::from_child(&broker.child), Signal::TERM).unwrap();
-    let mut log = String::new();
-    broker.child.stderr.take().unwrap().read_to_string(&mut log).unwrap();
+fn stop_and_read_events(broker: BrokerProcess) -> Vec<String> {
+    let log = broker.stop().log;
     let lines = log.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     let events = lines.filter_map(|line| {
         let fields = &line["fields"];
@@ -47,7 +41,7 @@ fn stop_and_read_events(mut broker: BrokerProcess) -> Vec<String> {
 #[tokio::test]
 async fn admin_changes_are_logged_without_secrets() {
     let dir = TempDir::new().unwrap();
-    let (mut broker, _) = serve_in(dir.path(), &["--acls", "--super-user=ANONYMOUS"]);
+    let mut broker = BrokerProcess::start_in(dir.path(), &["--acls", "--super-user=ANONYMOUS"]);
     let mut client = broker.client().await;
     client.call(&create_topic_request("dry-run", 1).with_validate_only(true), 7).await;
     for _ in 0..2 {
@@ -95,10 +89,10 @@ async fn admin_changes_are_logged_without_secrets() {
 #[tokio::test]
 async fn denials_are_rate_limited_and_listings_are_not_denials() {
     let dir = TempDir::new().unwrap();
-    let (mut broker, _) = serve_in(dir.path(), &[]);
+    let mut broker = BrokerProcess::start_in(dir.path(), &[]);
     broker.client().await.create_topic("t", 1, &[]).await;
     drop(broker);
-    let (mut broker, _) = serve_in(dir.path(), &["--acls", "--super-user=admin"]);
+    let mut broker = BrokerProcess::start_in(dir.path(), &["--acls", "--super-user=admin"]);
     let mut client = broker.client().await;
     assert!(client.list_topics().await.is_empty());
     for _ in 0..20 {
@@ -123,7 +117,7 @@ async fn denials_are_rate_limited_and_listings_are_not_denials() {
 #[tokio::test]
 async fn padding_and_floods_hide_no_change() {
     let dir = TempDir::new().unwrap();
-    let (mut broker, _) = serve_in(dir.path(), &[]);
+    let mut broker = BrokerProcess::start_in(dir.path(), &[]);
     let mut client = broker.client().await;
     client.call(&create_topic_request("t", 1), 7).await;
     let padded = format!("{}1{}", "0".repeat(40), " ".repeat(20));

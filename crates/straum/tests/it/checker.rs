@@ -16,6 +16,7 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::runtime::Builder;
 
+use crate::broker_process::BINARY;
 use crate::common::in_memory_server;
 use crate::faulty_broker::Bug;
 
@@ -186,10 +187,10 @@ fn cluster_is_valid_under_kills_and_pauses() {
 
 fn check_standalone_broker(scale: u64) -> Verdict {
     let dir = TempDir::new().unwrap();
-    let binary = env!("CARGO_BIN_EXE_straum").into();
     let arguments = ["serve", "--data-dir={dir}", "--listen=127.0.0.1:{port}"].map(str::to_owned);
     let faults = vec![BrokerFaultKind::Kill, BrokerFaultKind::Pause];
-    let mut machine = BrokerMachine::new(binary, &arguments, dir.path(), &faults, 1).unwrap();
+    let mut machine =
+        BrokerMachine::new(BINARY.into(), &arguments, dir.path(), &faults, 1).unwrap();
     machine.wait_until_ready(|| false).unwrap();
     run_and_check(&mut BrokersUnderTest::Managed(vec![machine], faults), 500.0, scale)
 }
@@ -201,9 +202,9 @@ fn check_cluster(scale: u64) -> Verdict {
         ["serve".into(), store, "--listen=127.0.0.1:{port}".into(), "--linger=5".into()];
     let faults = vec![BrokerFaultKind::Kill, BrokerFaultKind::Pause];
     let start = |seed: u64| {
-        let binary = env!("CARGO_BIN_EXE_straum").into();
         let dir = dir.path().join(format!("broker-{seed}"));
-        let mut machine = BrokerMachine::new(binary, &arguments, &dir, &faults, seed).unwrap();
+        let mut machine =
+            BrokerMachine::new(BINARY.into(), &arguments, &dir, &faults, seed).unwrap();
         machine.wait_until_ready(|| false).unwrap();
         machine
     };

@@ -4,16 +4,18 @@
 use std::fs;
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
 
 use tempfile::TempDir;
 
-use crate::process::{free_port, isolated_command};
+use crate::broker_process::{
+    BINARY, BrokerProcess, Exit, free_port, isolated_command, run_to_exit,
+};
 
 fn entrypoint(dir: &Path) -> Command {
-    let binary = Path::new(env!("CARGO_BIN_EXE_straum"));
+    let binary = Path::new(BINARY);
     let path = format!("{}:{}", binary.parent().unwrap().display(), env!("PATH"));
     let mut command = isolated_command("bash");
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/image/run")).env("PATH", path);
@@ -29,15 +31,12 @@ fn is_other_port_open(open: u16, other: u16, configure: impl FnOnce(&mut Command
     let mut command = entrypoint(dir.path());
     command.env("KAFKA_LISTENERS", format!("PLAINTEXT://127.0.0.1:{}", open.min(other)));
     configure(&mut command, dir.path());
-    let mut child = command.stdout(Stdio::null()).spawn().unwrap();
+    let mut broker = BrokerProcess::spawn(&mut command, open);
     while TcpStream::connect(("127.0.0.1", open)).is_err() {
-        assert_eq!(child.try_wait().unwrap(), None, "the broker has exited");
+        assert_eq!(broker.child.try_wait().unwrap(), None, "the broker has exited");
         sleep(Duration::from_millis(5));
     }
-    let is_also_open = TcpStream::connect(("127.0.0.1", other)).is_ok();
-    child.kill().unwrap();
-    child.wait().unwrap();
-    is_also_open
+    TcpStream::connect(("127.0.0.1", other)).is_ok()
 }
 
 /// Otherwise, configuring a TLS listener would leave a plaintext listener open beside it.
@@ -82,10 +81,7 @@ fn unsupported_environment_is_rejected() {
             .env("KAFKA_LISTENERS", format!("PLAINTEXT://127.0.0.1:{}", free_port()));
         // A broker that does start fails on this file instead of running forever.
         command.env(name, value).arg("--users=missing");
-        // Not a pipe: the script's readiness loop would hold it open until the broker is reaped.
-        let log = dir.path().join("stderr");
-        let status = command.stderr(fs::File::create(&log).unwrap()).status().unwrap();
-        let stderr = fs::read_to_string(log).unwrap();
-        assert!(status.code() == Some(2) && stderr.contains(expected), "{name}: {stderr}");
+        let Exit { code, log } = run_to_exit(&mut command);
+        assert!(code == Some(2) && log.contains(expected), "{name}: {log}");
     }
 }

@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fmt::Write as _;
-use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
@@ -17,7 +16,7 @@ use straum_broker::metadata::config_defs::{CONFIG_DEFS, ConfigDef, ConfigEffect}
 use straum_broker::metrics::Metrics;
 use tempfile::TempDir;
 
-use crate::cli::{log_field, serve_in};
+use crate::broker_process::BrokerProcess;
 
 /// The line of a reference page below which everything is generated.
 const GENERATED_MARKER: &str =
@@ -128,13 +127,7 @@ fn configuration_reference_is_up_to_date() {
 #[test]
 fn metrics_reference_is_up_to_date() {
     let dir = TempDir::new().unwrap();
-    let (_broker, log) = serve_in(dir.path(), &[]);
-    let url = log_field(&log, "serving the console", "url");
-    let address = url.trim_start_matches("http://").trim_end_matches('/');
-    let mut stream = std::net::TcpStream::connect(address).unwrap();
-    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
+    let mut response = BrokerProcess::start_in(dir.path(), &[]).http_get("/metrics");
     // These gauges are exported only with TLS or PostgreSQL.
     let metrics = Metrics::default();
     metrics.set_certificate_expiry(0);

@@ -3,51 +3,49 @@
 
 use std::fmt::Debug;
 use std::net::SocketAddr;
+use std::path::Path;
 
 use bytes::Bytes;
-use straum_check::kafka::fault::{BrokerFaultKind, BrokerFaultStep};
-use straum_check::kafka::machine::BrokerMachine;
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 
+use crate::broker_process::{BrokerProcess, READY, free_port, serve_command};
 use crate::common::{
     Client, Fetched, ProducerFields, batch, encode_frame, fetch_request, iter_batches,
     list_offsets_request, produce_request,
 };
 use crate::faulty_broker::Bug;
 
-/// A broker process that can be killed, and its client address.
-struct BrokerProcess {
-    machine: BrokerMachine,
+/// A broker process, behind a proxy if a bug is injected.
+struct BrokerUnderTest {
+    process: BrokerProcess,
+    /// The address to which clients connect.
     address: SocketAddr,
-    _dir: TempDir,
+    dir: TempDir,
 }
 
-impl BrokerProcess {
+fn start_process(dir: &Path, port: u16) -> BrokerProcess {
+    let mut command = serve_command();
+    command.arg("--data-dir").arg(dir).arg(format!("--listen=127.0.0.1:{port}"));
+    command.arg("--log-retention-ms=-1"); // These scenarios use timestamps from 1970.
+    let mut process = BrokerProcess::spawn(&mut command, port);
+    process.wait_for_log(READY);
+    process
+}
+
+impl BrokerUnderTest {
     fn start(bug: Option<Bug>) -> Self {
         let dir = TempDir::new().unwrap();
-        let binary = env!("CARGO_BIN_EXE_straum").into();
-        // These scenarios use timestamps from 1970, so disable retention.
-        let arguments =
-            ["serve", "--data-dir={dir}", "--listen=127.0.0.1:{port}", "--log-retention-ms=-1"];
-        let arguments = arguments.map(str::to_owned);
-        let machine =
-            BrokerMachine::new(binary, &arguments, dir.path(), &[BrokerFaultKind::Kill], 1);
-        let mut machine = machine.unwrap();
-        machine.wait_until_ready(|| false).unwrap();
-        let (address, _) = machine.addresses();
+        let process = start_process(dir.path(), free_port());
+        let address = SocketAddr::from(([127, 0, 0, 1], process.port));
         let address =
             bug.map_or(address, |bug| crate::faulty_broker::start_proxy(address, Some(bug)));
-        Self { machine, address, _dir: dir }
+        Self { process, address, dir }
     }
 
-    /// Kills the process and restarts it.
     fn kill_and_restart(&mut self) {
-        assert!(
-            self.machine.apply_fault_step(BrokerFaultStep::Inject(BrokerFaultKind::Kill)).unwrap()
-        );
-        self.machine.apply_fault_step(BrokerFaultStep::Heal(BrokerFaultKind::Kill)).unwrap();
-        self.machine.wait_until_ready(|| false).unwrap();
+        self.process.kill();
+        self.process = start_process(self.dir.path(), self.process.port);
     }
 
     async fn connect(&self) -> Client {
@@ -58,13 +56,13 @@ impl BrokerProcess {
 /// Runs a scenario, which must return `expected` against a correct broker and something else with
 /// each of `bugs` injected.
 async fn check_scenario<T: Debug + PartialEq>(
-    scenario: impl AsyncFn(&mut BrokerProcess) -> T,
+    scenario: impl AsyncFn(&mut BrokerUnderTest) -> T,
     bugs: &[Bug],
     expected: T,
 ) {
-    assert_eq!(scenario(&mut BrokerProcess::start(None)).await, expected);
+    assert_eq!(scenario(&mut BrokerUnderTest::start(None)).await, expected);
     for bug in bugs {
-        let outcome = scenario(&mut BrokerProcess::start(Some(*bug))).await;
+        let outcome = scenario(&mut BrokerUnderTest::start(Some(*bug))).await;
         assert_ne!(outcome, expected, "{bug:?} was not detected");
     }
 }
@@ -91,7 +89,7 @@ async fn base_sequences(client: &mut Client) -> Vec<i32> {
 /// and so on.
 #[tokio::test]
 async fn retry_after_kill_returns_original_offset_for_each_in_flight_batch() {
-    let scenario = async |broker: &mut BrokerProcess| {
+    let scenario = async |broker: &mut BrokerUnderTest| {
         let mut client = broker.connect().await;
         let mut results = vec![produce_sequence(&mut client, 1_000, 0).await];
         for acked in 0..5 {
@@ -124,7 +122,7 @@ async fn retry_after_kill_returns_original_offset_for_each_in_flight_batch() {
 #[tokio::test]
 async fn duplicate_older_than_five_batches_is_rejected_as_out_of_order() {
     const OUT_OF_ORDER_SEQUENCE_NUMBER: i16 = 45;
-    let scenario = async |broker: &mut BrokerProcess| {
+    let scenario = async |broker: &mut BrokerUnderTest| {
         let mut client = broker.connect().await;
         let id = client.init_producer_id().await;
         let mut results = Vec::new();
@@ -146,7 +144,7 @@ async fn duplicate_older_than_five_batches_is_rejected_as_out_of_order() {
 /// Covers redpanda#17966.
 #[tokio::test]
 async fn fetch_at_log_end_after_kill_waits_for_next_record() {
-    let scenario = async |broker: &mut BrokerProcess| {
+    let scenario = async |broker: &mut BrokerUnderTest| {
         let mut client = broker.connect().await;
         produce_sequence(&mut client, 1, 0).await;
         assert_eq!(client.fetch("t", 0).await.high_watermark, 1);
@@ -174,12 +172,12 @@ async fn fetch_at_log_end_after_kill_waits_for_next_record() {
 /// Covers a bug from Jepsen's analysis of Bufstream 0.1.0.
 #[tokio::test]
 async fn latest_offset_is_correct_immediately_after_kill() {
-    let latest = async |broker: &BrokerProcess| {
+    let latest = async |broker: &BrokerUnderTest| {
         let request = list_offsets_request("t", &[0, 1, 2], -1);
         let partitions = broker.connect().await.call(&request, 7).await.topics.remove(0).partitions;
         partitions.iter().map(|partition| partition.offset).collect::<Vec<_>>()
     };
-    let scenario = async |broker: &mut BrokerProcess| {
+    let scenario = async |broker: &mut BrokerUnderTest| {
         let mut client = broker.connect().await;
         client.create_topic("t", 3, &[]).await;
         let records = (0..3).map(|partition| (partition, sequenced_batch(1, 0))).collect();

@@ -1,6 +1,6 @@
 //! The metrics, summed over all brokers, agree with what clients have done.
 
-use std::io::{Read, Write};
+use std::io::Read;
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
@@ -17,7 +17,7 @@ use straum_broker::local::LocalBroker;
 use straum_engine::Engine;
 use tempfile::TempDir;
 
-use crate::cli::{log_field, serve_in};
+use crate::broker_process::BrokerProcess;
 use crate::common::{
     Client, NON_IDEMPOTENT, TxnProducer, batch, consumer_heartbeat_request, fetch_request,
     group_id, join_group_request, produce_request, str_bytes, topic_name,
@@ -264,17 +264,12 @@ fn each_open_transaction_is_reported_by_one_broker() {
     });
 }
 
-/// Returns the decompressed metrics of the broker that has written this startup log.
-fn scrape_with_gzip(log: &[serde_json::Value]) -> String {
-    let url = log_field(log, "serving the console", "url");
-    let address = url.trim_start_matches("http://").trim_end_matches('/');
-    let mut stream = std::net::TcpStream::connect(address).unwrap();
-    stream.write_all(b"GET /metrics HTTP/1.0\r\nAccept-Encoding: gzip\r\n\r\n").unwrap();
-    let mut response = Vec::new();
-    let mut text = String::new();
-    stream.read_to_end(&mut response).unwrap();
+/// Returns the decompressed metrics of a broker.
+fn scrape_with_gzip(broker: &BrokerProcess) -> String {
+    let response = broker.http("GET /metrics HTTP/1.0\r\nAccept-Encoding: gzip\r\n\r\n");
     let body_at = response.windows(4).position(|bytes| bytes == b"\r\n\r\n").unwrap() + 4;
     assert!(String::from_utf8_lossy(&response[..body_at]).contains("content-encoding: gzip"));
+    let mut text = String::new();
     GzDecoder::new(&response[body_at..]).read_to_string(&mut text).unwrap();
     text
 }
@@ -282,11 +277,11 @@ fn scrape_with_gzip(log: &[serde_json::Value]) -> String {
 #[tokio::test]
 async fn without_partition_metrics_the_sums_by_topic_remain() {
     let dir = TempDir::new().unwrap();
-    let (mut broker, log) = serve_in(dir.path(), &["--partition-metrics=false"]);
+    let mut broker = BrokerProcess::start_in(dir.path(), &["--partition-metrics=false"]);
     let mut client = broker.client().await;
     client.produce("t", batch(NON_IDEMPOTENT, &[(-1, None, "x"); 5])).await;
     client.commit_offset("g", 2).await;
-    let scrape = Scrape(scrape_with_gzip(&log));
+    let scrape = Scrape(scrape_with_gzip(&broker));
     assert!(!scrape.0.contains("partition=") && scrape.0.ends_with("\n# EOF\n"));
     assert_eq!(scrape.values("straum_group_topic_lag{"), [3]);
     assert!(scrape.sum("straum_topic_size_bytes{") > 0 && scrape.sum("process_open_fds") > 0);

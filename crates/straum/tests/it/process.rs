@@ -3,13 +3,11 @@
 
 use std::collections::HashMap;
 use std::fs::{File, Permissions};
-use std::io::{BufRead, BufReader, Read};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener};
 use std::os::unix::fs::{FileExt, PermissionsExt};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
-use std::time::{Duration, SystemTime};
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
 
 use kafka_protocol::messages::alter_user_scram_credentials_request::ScramCredentialDeletion;
 use kafka_protocol::messages::create_topics_request::CreatableTopic;
@@ -19,88 +17,32 @@ use kafka_protocol::messages::{
     TopicName,
 };
 use kafka_protocol::protocol::{Decodable, HeaderVersion};
+use rustix::process::Signal;
 use tempfile::TempDir;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use uuid::Uuid;
 
+use crate::broker_process::{
+    BINARY, BrokerProcess, Exit, READY, free_port, isolated_command, run_to_exit, serve_command,
+    straum_command,
+};
 use crate::common::{
     Client, Fetched, NON_IDEMPOTENT, ProducerFields, batch, encode_frame, open_broker,
     produce_request, topic_name,
 };
-
-/// A broker process that is killed on drop.
-pub(crate) struct BrokerProcess {
-    pub(crate) child: Child,
-    pub(crate) port: u16,
-}
-
-/// Returns a command that does not inherit the developer's settings, such as a real bucket or cluster.
-pub(crate) fn isolated_command(program: &str) -> Command {
-    let mut command = Command::new(program);
-    for (name, _) in std::env::vars_os() {
-        if name.as_encoded_bytes().starts_with(b"STRAUM_") {
-            command.env_remove(name);
-        }
-    }
-    command
-}
-
-/// Returns the command `straum serve`, without options.
-pub(crate) fn serve_command() -> Command {
-    let mut command = isolated_command(env!("CARGO_BIN_EXE_straum"));
-    command.arg("serve");
-    command
-}
+use crate::directories::{SmallDisk, snapshot_directory};
 
 fn broker_command(dir: &Path, port: u16) -> Command {
     let mut command = serve_command();
     command.arg("--data-dir").arg(dir).arg(format!("--listen=127.0.0.1:{port}"));
     command.env("STRAUM_SERVER_LOG_RETENTION_MS", "-1"); // Most test records are dated 1970.
-    command.stdout(Stdio::null()).stderr(Stdio::piped());
     command
 }
 
-/// Returns a free port that no other test gets. Binding port 0 could give two tests the same port.
-pub(crate) fn free_port() -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(7_000); // Below the ports of the checker's brokers.
-    let mut ports = std::iter::repeat_with(|| NEXT.fetch_add(1, Ordering::Relaxed));
-    ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).unwrap()
-}
-
-impl BrokerProcess {
-    fn start(dir: &Path) -> Self {
-        let port = free_port();
-        let child = broker_command(dir, port).stderr(Stdio::inherit()).spawn().unwrap();
-        Self { child, port }
-    }
-
-    pub(crate) async fn client(&mut self) -> Client {
-        loop {
-            if let Ok(stream) = TcpStream::connect(("127.0.0.1", self.port)).await {
-                return Client::from_stream(stream);
-            }
-            assert_eq!(self.child.try_wait().unwrap(), None, "the broker has exited");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    }
-
-    fn kill(mut self) {
-        self.child.kill().unwrap();
-        self.child.wait().unwrap();
-    }
-}
-
-impl Drop for BrokerProcess {
-    fn drop(&mut self) {
-        self.child.kill().ok();
-        self.child.wait().ok();
-    }
-}
-
-fn run_to_exit(mut command: Command) -> (Option<i32>, String) {
-    let Output { status, stderr, .. } = command.output().unwrap();
-    (status.code(), String::from_utf8(stderr).unwrap())
+/// Spawns a standalone broker on a free port.
+fn spawn_broker(dir: &Path, options: &[&str]) -> BrokerProcess {
+    let port = free_port();
+    BrokerProcess::spawn(broker_command(dir, port).args(options), port)
 }
 
 fn sequenced_batch(n: i32) -> bytes::Bytes {
@@ -113,7 +55,7 @@ async fn acknowledged_records_survive_kills_exactly_once() {
     let mut next = 0;
     let mut kills = 0;
     while kills < 3 {
-        let mut broker = BrokerProcess::start(dir.path());
+        let mut broker = spawn_broker(dir.path(), &[]);
         let mut client = broker.client().await;
         // Like an idempotent producer, retry the batch that was in flight during the previous kill.
         let last = next + 20;
@@ -128,7 +70,7 @@ async fn acknowledged_records_survive_kills_exactly_once() {
         broker.kill();
         kills += 1;
     }
-    let mut broker = BrokerProcess::start(dir.path());
+    let mut broker = spawn_broker(dir.path(), &[]);
     let mut client = broker.client().await;
     let Fetched { high_watermark, records, .. } = client.fetch("t", 0).await;
     assert!((next..=next + 1).contains(&i32::try_from(high_watermark).unwrap()));
@@ -143,18 +85,13 @@ async fn users_file_is_imported_once_so_deleted_users_stay_deleted() {
     std::fs::set_permissions(&users, Permissions::from_mode(0o666)).unwrap();
     let mut command = broker_command(&dir.path().join("data"), free_port());
     command.arg("--users").arg(&users);
-    let (code, log) = run_to_exit(command);
+    let Exit { code, log } = run_to_exit(&mut command);
     assert_eq!(code, Some(2));
     assert!(log.contains("writable by its group or by others"), "{log}");
     std::fs::set_permissions(&users, Permissions::from_mode(0o644)).unwrap();
-    let start = || {
-        let port = free_port();
-        let mut command = broker_command(&dir.path().join("data"), port);
-        let child = command.arg("--users").arg(&users).stderr(Stdio::inherit()).spawn().unwrap();
-        BrokerProcess { child, port }
-    };
+    let users_option = format!("--users={}", users.display());
     for remaining in [&["alice", "bob"][..], &["bob"]] {
-        let mut broker = start();
+        let mut broker = spawn_broker(&dir.path().join("data"), &[&users_option]);
         let mut client = broker.client().await;
         let all = client.call(&DescribeUserScramCredentialsRequest::default(), 0).await.results;
         assert_eq!(all.iter().map(|user| user.user.as_str()).collect::<Vec<_>>(), remaining);
@@ -186,7 +123,7 @@ async fn topic_creation_is_durable_and_atomic_across_kills() {
     let dir = TempDir::new().unwrap();
     let mut acknowledged = HashMap::new();
     for kill in 0..=kills {
-        let mut broker = BrokerProcess::start(dir.path());
+        let mut broker = spawn_broker(dir.path(), &[]);
         let mut client = broker.client().await;
         let all = client.at_version(12).list_topics().await;
         let mut recovered = HashMap::new();
@@ -225,13 +162,12 @@ async fn topic_creation_is_durable_and_atomic_across_kills() {
 #[tokio::test]
 async fn sigterm_shuts_down_cleanly() {
     let dir = TempDir::new().unwrap();
-    let mut broker = BrokerProcess::start(dir.path());
+    let mut broker = spawn_broker(dir.path(), &[]);
     let mut client = broker.client().await;
     client.produce("t", sequenced_batch(0)).await;
-    let pid = rustix::process::Pid::from_child(&broker.child);
-    rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
+    broker.child.signal(Signal::TERM);
     assert_eq!(client.receive().await, None);
-    assert_eq!(broker.child.wait().unwrap().code(), Some(0));
+    assert_eq!(broker.child.wait_for_exit(), Some(0));
 }
 
 /// Death by the signal's default action would not do: process 1 of a container has none.
@@ -239,51 +175,33 @@ async fn sigterm_shuts_down_cleanly() {
 fn sigterm_is_handled_while_waiting_for_postgres() {
     let mut command = serve_command();
     command.arg(format!("--store=postgres://straum@127.0.0.1:{}/straum", free_port()));
-    let child = command.arg("--listen=127.0.0.1:0").stderr(Stdio::piped()).spawn().unwrap();
-    let mut broker = BrokerProcess { child, port: 0 };
-    let mut log = BufReader::new(broker.child.stderr.take().unwrap()).lines();
-    assert!(log.any(|line| line.unwrap().contains("waiting for PostgreSQL")));
-    let pid = rustix::process::Pid::from_child(&broker.child);
-    rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
-    assert_eq!(broker.child.wait().unwrap().code(), Some(0));
+    let mut broker = BrokerProcess::spawn(command.arg("--listen=127.0.0.1:0"), 0);
+    broker.wait_for_log("waiting for PostgreSQL");
+    assert_eq!(broker.child.terminate(), Some(0));
 }
 
 #[tokio::test]
 async fn startup_errors_have_distinct_exit_codes() {
     let dir = TempDir::new().unwrap();
-    let mut broker = BrokerProcess::start(dir.path());
+    let mut broker = spawn_broker(dir.path(), &[]);
     broker.client().await;
-    let (code, reason) = run_to_exit(broker_command(dir.path(), free_port()));
-    assert!(code == Some(3) && reason.contains("another process"), "{code:?} {reason}");
+    let Exit { code, log } = run_to_exit(&mut broker_command(dir.path(), free_port()));
+    assert!(code == Some(3) && log.contains("another process"), "{code:?} {log}");
     let other = TempDir::new().unwrap();
-    let (code, reason) = run_to_exit(broker_command(other.path(), broker.port));
-    assert!(code == Some(1) && reason.contains("cannot listen"), "{code:?} {reason}");
+    let Exit { code, log } = run_to_exit(&mut broker_command(other.path(), broker.port));
+    assert!(code == Some(1) && log.contains("cannot listen"), "{code:?} {log}");
     let mut unknown = broker_command(other.path(), free_port());
     unknown.env("STRAUM_SERVER_SPEED", "9");
-    let (code, reason) = run_to_exit(unknown);
-    assert!(code == Some(2) && reason.contains("STRAUM_SERVER_SPEED"), "{code:?} {reason}");
+    let Exit { code, log } = run_to_exit(&mut unknown);
+    assert!(code == Some(2) && log.contains("STRAUM_SERVER_SPEED"), "{code:?} {log}");
     let mut extra_advertise = broker_command(other.path(), free_port());
     extra_advertise.args(["--advertise=a:1", "--advertise=b:2"]);
-    let (code, reason) = run_to_exit(extra_advertise);
-    assert!(code == Some(2) && reason.contains("more --advertise"), "{code:?} {reason}");
+    let Exit { code, log } = run_to_exit(&mut extra_advertise);
+    assert!(code == Some(2) && log.contains("more --advertise"), "{code:?} {log}");
     let mut existing = broker_command(&other.path().join("none"), free_port());
     existing.arg("--existing");
-    let (code, reason) = run_to_exit(existing);
-    assert!(code == Some(3) && reason.contains("no existing data"), "{code:?} {reason}");
-}
-
-/// Lists every path under a directory, with its modification time and, for a file, its content.
-pub(crate) fn snapshot_directory(path: &Path) -> Vec<(PathBuf, SystemTime, Option<Vec<u8>>)> {
-    let modified = path.metadata().unwrap().modified().unwrap();
-    let mut entries = vec![(path.to_owned(), modified, std::fs::read(path).ok())];
-    entries.extend(
-        path.read_dir()
-            .into_iter()
-            .flatten()
-            .flat_map(|entry| snapshot_directory(&entry.unwrap().path())),
-    );
-    entries.sort_unstable();
-    entries
+    let Exit { code, log } = run_to_exit(&mut existing);
+    assert!(code == Some(3) && log.contains("no existing data"), "{code:?} {log}");
 }
 
 /// The bytes are the header of a WAL segment and the start of a journal entry, both in format
@@ -305,8 +223,8 @@ fn older_format_is_rejected_before_any_write() {
         let mut command = serve_command();
         command.arg(format!("{option}{}", dir.path().display()));
         command.arg(format!("--listen=127.0.0.1:{}", free_port()));
-        let (code, reason) = run_to_exit(command);
-        assert!(code == Some(3) && reason.contains("has format version 2,"), "{code:?} {reason}");
+        let Exit { code, log } = run_to_exit(&mut command);
+        assert!(code == Some(3) && log.contains("has format version 2,"), "{code:?} {log}");
         assert_eq!(snapshot_directory(dir.path()), before, "{option}");
     }
 }
@@ -327,9 +245,9 @@ fn wrong_storage_location_is_rejected_before_any_write() {
         let mut command = serve_command();
         command.arg(format!("{option}{}/data", dir.path().display()));
         command.arg("--listen=127.0.0.1:0").args(existing.then_some("--existing"));
-        let (code, reason) = run_to_exit(command);
-        assert!(code == Some(3) && reason.contains(expected), "{code:?} {reason}");
-        assert_eq!(snapshot_directory(dir.path()), before, "{reason}");
+        let Exit { code, log } = run_to_exit(&mut command);
+        assert!(code == Some(3) && log.contains(expected), "{code:?} {log}");
+        assert_eq!(snapshot_directory(dir.path()), before, "{log}");
     }
 }
 
@@ -343,19 +261,18 @@ fn restart_checks_cluster_name_and_only_standalone_broker_applies_changed_option
         let command = |options: &[&str]| {
             let mut command = serve_command();
             command.arg(format!("{option}{}", dir.path().display())).arg("--listen=127.0.0.1:0");
-            command.args(options).stderr(Stdio::piped());
+            command.args(options);
             command
         };
         let startup_log = |options: &[&str]| {
-            let mut broker = BrokerProcess { child: command(options).spawn().unwrap(), port: 0 };
-            let lines = BufReader::new(broker.child.stderr.take().unwrap()).lines();
-            let lines = lines.map(Result::unwrap).take_while(|line| !line.contains("is ready"));
-            lines.collect::<String>()
+            let mut broker = BrokerProcess::spawn(&mut command(options), 0);
+            broker.wait_for_log(READY);
+            broker.log().lines().take_while(|line| !line.contains(READY)).collect::<String>()
         };
         assert!(startup_log(&["--cluster-name=production"]).contains("production"));
-        let (code, reason) = run_to_exit(command(&["--cluster-name=staging"]));
+        let Exit { code, log } = run_to_exit(&mut command(&["--cluster-name=staging"]));
         let message = "named production, but this broker has --cluster-name staging";
-        assert!(code == Some(3) && reason.contains(message), "{code:?} {reason}");
+        assert!(code == Some(3) && log.contains(message), "{code:?} {log}");
         let log =
             startup_log(&["--cluster-name=production", "--existing", "--log-retention-minutes=1"]);
         assert!(expected.iter().all(|text| log.contains(text)), "{log}");
@@ -387,39 +304,29 @@ async fn startup_truncates_torn_tail_and_rejects_corruption() {
     };
 
     corrupt_byte(70);
-    let (code, reason) = run_to_exit(broker_command(dir.path(), free_port()));
-    assert!(code == Some(3) && reason.contains("is corrupt at byte 64"), "{code:?} {reason}");
+    let Exit { code, log } = run_to_exit(&mut broker_command(dir.path(), free_port()));
+    assert!(code == Some(3) && log.contains("is corrupt at byte 64"), "{code:?} {log}");
 
     corrupt_byte(intact.iter().rposition(|&byte| byte != 0).unwrap());
-    let port = free_port();
-    let mut broker =
-        BrokerProcess { child: broker_command(dir.path(), port).spawn().unwrap(), port };
+    let mut broker = spawn_broker(dir.path(), &[]);
     assert_eq!(broker.client().await.fetch("t", 0).await.high_watermark, 2);
-    let mut stderr = broker.child.stderr.take().unwrap();
     broker.kill();
-    let mut log = String::new();
-    stderr.read_to_string(&mut log).unwrap();
+    let log = broker.log();
     assert!(log.contains("truncated a torn write"), "{log}");
 }
 
 #[tokio::test]
 async fn metrics_report_group_lag_and_the_heap() {
     let dir = TempDir::new().unwrap();
-    let port = free_port();
-    let monitor = free_port();
-    let mut command = broker_command(dir.path(), port);
-    command.arg(format!("--monitor=127.0.0.1:{monitor}")).stderr(Stdio::inherit());
-    let mut broker = BrokerProcess { child: command.spawn().unwrap(), port };
+    let mut broker = spawn_broker(dir.path(), &["--monitor=127.0.0.1:0"]);
+    broker.wait_for_log(READY);
     let mut client = broker.client().await;
     for n in 0..5 {
         client.produce("t", sequenced_batch(n)).await;
     }
     client.commit_offset("the \"g\"", 2).await;
 
-    let mut http = TcpStream::connect(("127.0.0.1", monitor)).await.unwrap();
-    http.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
-    let mut text = String::new();
-    http.read_to_string(&mut text).await.unwrap();
+    let text = broker.http_get("/metrics");
     let lag = r#"straum_group_lag{group="the \"g\"",topic="t",partition="0"} 3"#;
     assert!(text.lines().any(|line| line == lag), "{text}");
     let heap_bytes = text.lines().find_map(|line| line.strip_prefix("straum_heap_bytes "));
@@ -430,11 +337,10 @@ async fn metrics_report_group_lag_and_the_heap() {
 #[tokio::test]
 async fn doctor_checks_advertised_address() {
     let dir = TempDir::new().unwrap();
-    let mut broker = BrokerProcess::start(dir.path());
+    let mut broker = spawn_broker(dir.path(), &[]);
     broker.client().await;
     let run_doctor = |address: String| {
-        let mut doctor = Command::new(env!("CARGO_BIN_EXE_straum"));
-        let output = doctor.args(["doctor", &address]).output().unwrap();
+        let output = straum_command().args(["doctor", &address]).output().unwrap();
         (output.status.code(), String::from_utf8(output.stdout).unwrap())
     };
     let (code, report) = run_doctor(format!("localhost:{}", broker.port));
@@ -442,12 +348,10 @@ async fn doctor_checks_advertised_address() {
     let (code, report) = run_doctor(format!("127.0.0.1:{}", free_port()));
     assert!(code == Some(1) && report.contains("Check that the broker is running"), "{report}");
 
-    let port = free_port();
-    let mut misconfigured = broker_command(&dir.path().join("other"), port);
-    misconfigured.arg(format!("--advertise=127.0.0.1:{}", free_port()));
-    let mut misconfigured = BrokerProcess { child: misconfigured.spawn().unwrap(), port };
+    let advertise = format!("--advertise=127.0.0.1:{}", free_port());
+    let mut misconfigured = spawn_broker(&dir.path().join("other"), &[&advertise]);
     misconfigured.client().await;
-    let (code, report) = run_doctor(format!("127.0.0.1:{port}"));
+    let (code, report) = run_doctor(format!("127.0.0.1:{}", misconfigured.port));
     assert!(code == Some(1) && report.contains("--advertise"), "{report}");
 }
 
@@ -481,7 +385,7 @@ async fn each_listener_advertises_its_own_addresses() {
         command.arg(format!("--store=file://{}", dir.path().display())).arg("--linger=0");
         command.args([first, second].map(|port| format!("--listen=127.0.0.1:{port}")));
         command.args(advertised.iter().filter(|address| !address.is_empty()));
-        BrokerProcess { child: command.spawn().unwrap(), port: first }
+        BrokerProcess::spawn(&mut command, first)
     };
     let _a = start([ports[0], ports[1]], ["--advertise=127.0.0.1:1", "--advertise=127.0.0.1:2"]);
     assert_eq!(wait_for_advertised_ports(ports[1], 1).await, [2]);
@@ -501,7 +405,7 @@ async fn localhost_is_reachable_over_ipv4_and_ipv6() {
         let port = free_port();
         let mut command = serve_command();
         command.arg("--data-dir").arg(dir.path()).arg(format!("--listen={host}:{port}"));
-        let mut broker = BrokerProcess { child: command.spawn().unwrap(), port };
+        let mut broker = BrokerProcess::spawn(&mut command, port);
         broker.client().await;
         for ip in local.into_iter().filter(is_available) {
             let mut client = Client::from_stream(TcpStream::connect((ip, port)).await.unwrap());
@@ -512,39 +416,13 @@ async fn localhost_is_reachable_over_ipv4_and_ipv6() {
     }
 }
 
-/// A size-limited tmpfs that is unmounted on drop.
-pub(crate) struct SmallDisk(pub(crate) TempDir);
-
-impl SmallDisk {
-    /// Mounts the tmpfs. Returns `None` if mounting is not permitted.
-    pub(crate) fn mount(size_mib: u32) -> Option<Self> {
-        let dir = TempDir::new().unwrap();
-        let size = format!("size={size_mib}m");
-        let mut mount = Command::new("mount");
-        mount.args(["-t", "tmpfs", "-o", &size, "straum-test"]).arg(dir.path());
-        mount.status().is_ok_and(|status| status.success()).then(|| Self(dir))
-    }
-
-    pub(crate) fn grow(&self, size_mib: u32) {
-        let size = format!("remount,size={size_mib}m");
-        let mut mount = Command::new("mount");
-        assert!(mount.args(["-o", &size]).arg(self.0.path()).status().unwrap().success());
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        Command::new("umount").arg(self.0.path()).status().ok();
-    }
-}
-
 #[tokio::test]
 async fn full_disk_fails_produce_retriably_and_serves_fetches() {
     let Some(disk) = SmallDisk::mount(150) else {
         println!("skipped: mounting is not permitted");
         return;
     };
-    let mut broker = BrokerProcess::start(disk.0.path());
+    let mut broker = spawn_broker(disk.path(), &[]);
     let mut client = broker.client().await;
     let large = batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(1_000_000))]);
     let mut stored = 0;
@@ -569,17 +447,14 @@ async fn changed_option_does_not_prevent_start_on_full_disk() {
         println!("skipped: mounting is not permitted");
         return;
     };
-    let mut broker = BrokerProcess::start(disk.0.path());
+    let mut broker = spawn_broker(disk.path(), &[]);
     let mut client = broker.client().await;
     for size in [1_000_000, 100_000, 10_000, 1_000, 100, 1] {
         let filler = batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(size))]);
         while client.produce("t", filler.clone()).await.error_code == 0 {}
     }
     broker.kill();
-    let port = free_port();
-    let mut command = broker_command(disk.0.path(), port);
-    let child = command.arg("--num-partitions=3").stderr(Stdio::inherit()).spawn().unwrap();
-    let mut broker = BrokerProcess { child, port };
+    let mut broker = spawn_broker(disk.path(), &["--num-partitions=3"]);
     let mut client = broker.client().await;
     disk.grow(400);
     while client.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await.error_code != 0 {}
@@ -594,7 +469,7 @@ async fn deleting_topic_frees_space_on_full_disk() {
         println!("skipped: mounting is not permitted");
         return;
     };
-    let mut broker = BrokerProcess::start(disk.0.path());
+    let mut broker = spawn_broker(disk.path(), &[]);
     let mut client = broker.client().await;
     for size in [1_000_000, 100_000, 10_000, 1_000, 100, 1] {
         let filler = batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(size))]);
@@ -615,18 +490,14 @@ async fn deleting_topic_frees_space_on_full_disk() {
 #[tokio::test]
 async fn client_triggered_log_lines_are_rate_limited() {
     let dir = TempDir::new().unwrap();
-    let port = free_port();
-    let mut broker =
-        BrokerProcess { child: broker_command(dir.path(), port).spawn().unwrap(), port };
+    let mut broker = spawn_broker(dir.path(), &[]);
     for _ in 0..200 {
         let mut client = broker.client().await;
         client.send(b"GET / HTTP/1.1\r\n\r\n").await;
         assert_eq!(client.receive().await, None);
     }
-    let mut stderr = broker.child.stderr.take().unwrap();
     broker.kill();
-    let mut log = String::new();
-    stderr.read_to_string(&mut log).unwrap();
+    let log = broker.log();
     let lines = log.lines().filter(|line| line.contains("closing connection")).count();
     assert!((1..100).contains(&lines), "{log}");
 }
@@ -637,10 +508,9 @@ async fn idle_connections_do_not_exhaust_file_descriptors() {
     let dir = TempDir::new().unwrap();
     let port = free_port();
     let mut limited = isolated_command("sh");
-    limited.args(["-c", "ulimit -n 64 && exec \"$0\" serve \"$@\"", env!("CARGO_BIN_EXE_straum")]);
+    limited.args(["-c", "ulimit -n 64 && exec \"$0\" serve \"$@\"", BINARY]);
     limited.arg("--data-dir").arg(dir.path()).arg(format!("--listen=127.0.0.1:{port}"));
-    let child = limited.stderr(Stdio::null()).spawn().unwrap();
-    let mut broker = BrokerProcess { child, port };
+    let mut broker = BrokerProcess::spawn(&mut limited, port);
     let mut client = broker.client().await;
     client.create_topic("t", 1, &[]).await;
     let mut idle = Vec::new();

@@ -2,20 +2,16 @@
 
 use std::fs;
 use std::net::SocketAddr;
-use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use kafka_protocol::messages::AlterUserScramCredentialsRequest;
 use kafka_protocol::messages::alter_user_scram_credentials_request::ScramCredentialUpsertion;
 use straum_protocol::scram::ScramMechanism;
 use tempfile::TempDir;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use crate::authentication::{ALICE, ScramClient};
+use crate::broker_process::{BrokerProcess, READY, free_port, serve_command, straum_command};
 use crate::common::{Client, str_bytes};
 use crate::oauth::{TokenIssuer, claims};
-use crate::process::{free_port, serve_command};
 use crate::tls::CertificateAuthority;
 
 const PASSWORD: &str = "correct-horse";
@@ -24,16 +20,14 @@ const SALTED_PASSWORD: &str = "this is a salted password of bob"; // 32 bytes.
 
 /// A `SASL_SSL` broker process with the user `alice`, and everything its clients need to connect.
 struct SaslSslBroker {
+    process: BrokerProcess,
     dir: TempDir,
     authority: CertificateAuthority,
     issuer: TokenIssuer,
-    child: Child,
-    port: u16,
-    monitor_port: u16,
 }
 
 impl SaslSslBroker {
-    async fn start() -> Self {
+    fn start() -> Self {
         let dir = TempDir::new().unwrap();
         let authority = CertificateAuthority::new();
         let issuer = TokenIssuer::new();
@@ -42,7 +36,6 @@ impl SaslSslBroker {
         fs::write(path("users"), format!("alice:{PASSWORD}\n")).unwrap();
         fs::write(path("keys"), issuer.jwks()).unwrap();
         let port = free_port();
-        let monitor_port = free_port();
         let mut command = serve_command();
         let arguments = [
             ("data-dir", path("data").display().to_string()),
@@ -55,26 +48,17 @@ impl SaslSslBroker {
             ("oauth-keys", path("keys").display().to_string()),
             ("oauth-issuer", "idp".into()),
             ("oauth-audience", "kafka".into()),
-            ("monitor", format!("127.0.0.1:{monitor_port}")),
+            ("monitor", "127.0.0.1:0".into()),
             ("log-level", "debug".into()),
         ];
         command.args(arguments.map(|(name, value)| format!("--{name}={value}")));
-        let log = fs::File::create(path("log")).unwrap();
-        let mut child = command.stdout(Stdio::null()).stderr(log).spawn().unwrap();
-        while TcpStream::connect(("127.0.0.1", monitor_port)).await.is_err() {
-            assert_eq!(
-                child.try_wait().unwrap(),
-                None,
-                "{}",
-                fs::read_to_string(path("log")).unwrap()
-            );
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        Self { dir, authority, issuer, child, port, monitor_port }
+        let mut process = BrokerProcess::spawn(&mut command, port);
+        process.wait_for_log(READY);
+        Self { process, dir, authority, issuer }
     }
 
     async fn client(&self) -> Client {
-        let address = SocketAddr::from(([127, 0, 0, 1], self.port));
+        let address = SocketAddr::from(([127, 0, 0, 1], self.process.port));
         Client::from_stream(self.authority.connect(address, None).await)
     }
 
@@ -83,23 +67,16 @@ impl SaslSslBroker {
     fn run_doctor(&self, address: &str, settings: &str) -> (bool, String) {
         let path = self.dir.path().join("client.properties");
         fs::write(&path, settings).unwrap();
-        let mut doctor = Command::new(env!("CARGO_BIN_EXE_straum"));
+        let mut doctor = straum_command();
         let output =
             doctor.args(["doctor", address, "--command-config"]).arg(path).output().unwrap();
         (output.status.success(), String::from_utf8(output.stdout).unwrap())
     }
 }
 
-impl Drop for SaslSslBroker {
-    fn drop(&mut self) {
-        self.child.kill().ok();
-        self.child.wait().ok();
-    }
-}
-
 #[tokio::test]
 async fn secrets_never_appear_in_log_or_metrics() {
-    let broker = SaslSslBroker::start().await;
+    let broker = SaslSslBroker::start();
     for mechanism in ScramMechanism::ALL {
         for (password, error) in [(PASSWORD, 0), (WRONG_PASSWORD, 58)] {
             let mut client = broker.client().await;
@@ -127,12 +104,9 @@ async fn secrets_never_appear_in_log_or_metrics() {
     let create_bob = AlterUserScramCredentialsRequest::default().with_upsertions(vec![bob]);
     assert_eq!(client.call(&create_bob, 0).await.results[0].error_code, 0);
 
-    let mut monitor = TcpStream::connect(("127.0.0.1", broker.monitor_port)).await.unwrap();
-    monitor.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
-    let mut output = String::new();
-    monitor.read_to_string(&mut output).await.unwrap();
+    let mut output = broker.process.http_get("/metrics");
     assert!(output.contains(r#"straum_authentications_total{outcome="Failed"} 4"#), "{output}");
-    output += &fs::read_to_string(broker.dir.path().join("log")).unwrap();
+    output += &broker.process.log();
     let failure = r#"principal="User:alice" host="127.0.0.1" operation="Authenticate" resource="Mechanism:PLAIN" outcome="FAILED" details="unknown user or wrong password for \"alice\"""#;
     assert!(output.contains(failure), "{output}");
     let key = fs::read_to_string(broker.dir.path().join("key")).unwrap();
@@ -145,9 +119,9 @@ async fn secrets_never_appear_in_log_or_metrics() {
     }
 }
 
-#[tokio::test]
-async fn doctor_reports_each_client_misconfiguration_in_one_line() {
-    let broker = SaslSslBroker::start().await;
+#[test]
+fn doctor_reports_each_client_misconfiguration_in_one_line() {
+    let broker = SaslSslBroker::start();
     let ca = broker.dir.path().join("ca");
     let settings = format!(
         "security.protocol=SASL_SSL\nssl.truststore.type=PEM\nssl.truststore.location={}\nsasl.mechanism=SCRAM-SHA-512\n\
@@ -155,7 +129,7 @@ async fn doctor_reports_each_client_misconfiguration_in_one_line() {
          password=\"{PASSWORD}\";\n",
         ca.display()
     );
-    let address = format!("localhost:{}", broker.port);
+    let address = format!("localhost:{}", broker.process.port);
     let (succeeded, report) = broker.run_doctor(&address, &settings);
     assert!(succeeded && report.contains("authenticated as alice with SCRAM-SHA-512"), "{report}");
     let other_authority = CertificateAuthority::new();
@@ -181,7 +155,7 @@ async fn doctor_reports_each_client_misconfiguration_in_one_line() {
         ("127.0.0.1", "", "", "certificate is not valid for 127.0.0.1"),
     ];
     for (host, from, to, reason) in misconfigurations {
-        let address = format!("{host}:{}", broker.port);
+        let address = format!("{host}:{}", broker.process.port);
         let (succeeded, report) = broker.run_doctor(&address, &settings.replace(from, to));
         let failures = report.lines().filter(|line| line.starts_with('✗')).count();
         assert!(!succeeded && failures == 1 && report.contains(reason), "{reason}: {report}");

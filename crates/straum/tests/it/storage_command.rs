@@ -4,33 +4,28 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::ConsumerGroupHeartbeatResponse;
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 
-use crate::cli::{log_field, serve_in, try_serve_in};
+use crate::broker_process::{BrokerProcess, Exit, straum_command};
 use crate::common::{
     Client, Fetched, NON_IDEMPOTENT, batch, consumer_heartbeat_request, decode_fetched,
     produce_request,
 };
-use crate::process::BrokerProcess;
 
 /// The values of the topic `t`, by offset.
 type Records = BTreeMap<u64, String>;
 
 /// Runs `straum storage --json`, and returns its exit code and its last line.
 pub(crate) fn storage(arguments: &[&str]) -> (i32, Value) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_straum"));
-    let output = command.args(["storage", "--json"]).args(arguments).output().unwrap();
+    let output = straum_command().args(["storage", "--json"]).args(arguments).output().unwrap();
     let stdout = String::from_utf8(output.stdout).unwrap();
     (output.status.code().unwrap(), serde_json::from_str(stdout.lines().last().unwrap()).unwrap())
 }
@@ -51,7 +46,7 @@ impl Location {
     }
 
     /// Starts a broker, or returns its exit code and its last log line.
-    async fn start(&self) -> Result<Broker, (Option<i32>, String)> {
+    async fn start(&self) -> Result<Broker, Exit> {
         let argument = self.argument();
         let mut arguments = vec!["--log-retention-ms=-1"];
         arguments.extend(if self.is_bucket {
@@ -60,7 +55,7 @@ impl Location {
             &["--data-dir"]
         });
         arguments.push(&argument);
-        let (process, _) = try_serve_in(self.dir.path(), &arguments)?;
+        let process = BrokerProcess::try_start_in(self.dir.path(), &arguments)?;
         let client =
             Client::from_stream(TcpStream::connect(("localhost", process.port)).await.unwrap());
         Ok(Broker { process, client })
@@ -140,12 +135,9 @@ impl Broker {
     }
 
     /// Stops the broker, and returns its exit code and the rest of its log.
-    fn stop(mut self) -> (Option<i32>, String) {
+    fn stop(self) -> Exit {
         drop(self.client);
-        kill_process(Pid::from_child(&self.process.child), Signal::TERM).ok();
-        let mut log = String::new();
-        self.process.child.stderr.take().unwrap().read_to_string(&mut log).unwrap();
-        (self.process.child.wait().unwrap().code(), log)
+        self.process.stop()
     }
 }
 
@@ -179,7 +171,7 @@ async fn run_case(kind: &str, harm: Harm, is_running: bool) {
     broker.produce(4, &mut acknowledged).await;
     let mut broker = Some(broker);
     if !is_running {
-        assert_eq!(broker.take().unwrap().stop().0, Some(0), "{case}");
+        assert_eq!(broker.take().unwrap().stop().code, Some(0), "{case}");
     }
     let files = location.files(kind);
     let find_record = |bytes: &[u8]| bytes.windows(6).position(|window| window == b"value ");
@@ -202,7 +194,7 @@ async fn run_case(kind: &str, harm: Harm, is_running: bool) {
         tokio::time::sleep(Duration::from_millis(1_100)).await;
         let count = acknowledged.len();
         broker.produce(1, &mut acknowledged).await;
-        let (code, log) = broker.stop();
+        let Exit { code, log } = broker.stop();
         let has_noticed = code == Some(3) && log.contains("straum storage verify");
         assert!(has_noticed || code == Some(0) && !is_end_lost, "{case}: {code:?} {log}");
         assert_eq!(acknowledged.len() == count, has_noticed, "{case}");
@@ -219,7 +211,7 @@ async fn run_case(kind: &str, harm: Harm, is_running: bool) {
             assert!(verdict == 3 || served == acknowledged || is_end_lost, "{case}: {report}");
             broker.stop();
         }
-        Err((code, line)) => {
+        Err(Exit { code, log: line }) => {
             assert!(code == Some(3) && line.contains("straum storage repair"), "{case}: {line}");
             assert_eq!(verdict, 3, "{case}: {line}");
         }
@@ -302,8 +294,9 @@ async fn running_cluster_is_backed_up_incrementally_and_restored() {
     let (code, output) = copy(&backup, &restored);
     assert!(code == 3 && output["error"].as_str().unwrap().contains("empty location"), "{output}");
     // The standalone broker that the cluster was copied from had `--log-retention-ms=-1`.
-    let (_broker, log) = serve_in(backup.dir.path(), &["--data-dir=."]);
-    assert_eq!(log_field(&log, "default topic retention", "retained"), "indefinitely");
+    let standalone = BrokerProcess::start_in(backup.dir.path(), &["--data-dir=."]);
+    let log = standalone.startup_log();
+    assert_eq!(log.field("default topic retention", "retained"), "indefinitely");
     assert_eq!(storage(&["verify", &Location::new(true).argument()]).0, 3);
 }
 

@@ -32,7 +32,7 @@ use straum_storage::ring::Ring;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::process::serve_command;
+use crate::broker_process::{Exit, run_to_exit, serve_command};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -316,8 +316,8 @@ async fn retries_do_not_multiply_during_an_outage() {
 fn aws_profile_is_rejected_with_instructions() {
     let mut command = serve_command();
     command.env_clear().env("AWS_PROFILE", "logs");
-    let output = command.args(["--listen=127.0.0.1:0", "--store=s3://bucket/p"]).output().unwrap();
-    let log = String::from_utf8(output.stderr).unwrap();
+    command.args(["--listen=127.0.0.1:0", "--store=s3://bucket/p"]);
+    let Exit { code, log } = run_to_exit(&mut command);
     assert!(log.contains("AWS_PROFILE is set") && log.contains("export-credentials"), "{log}");
-    assert_eq!(output.status.code(), Some(2));
+    assert_eq!(code, Some(2));
 }

@@ -1,11 +1,10 @@
 //! Tests of TLS: server and client certificates, certificate reloading, and protocol mismatches.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
+use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::symlink;
 use std::path::Path;
-use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,10 +31,10 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
+use crate::broker_process::{BrokerProcess, Exit, READY, free_port, run_to_exit, serve_command};
 use crate::common::{
     Client, Fetched, NON_IDEMPOTENT, allow_request, batch, in_memory_server, topic_resource,
 };
-use crate::process::{BrokerProcess, free_port, serve_command};
 
 /// A certificate authority that both brokers and clients trust.
 pub(crate) struct CertificateAuthority(pub(crate) CertifiedIssuer<'static, KeyPair>);
@@ -260,7 +259,7 @@ async fn listeners_apply_their_client_auth_and_the_principal_mapping() {
     authority.create_server_acceptor(dir.path(), true);
     let [required, requested, none, sasl] = [(); 4].map(|()| free_port());
     let mut command = serve_command();
-    command.current_dir(dir.path()).stderr(Stdio::null());
+    command.current_dir(dir.path());
     command.args([required, requested, none].map(|it| format!("--listen=SSL://localhost:{it}")));
     command.arg(format!("--listen=SASL_SSL://localhost:{sasl}"));
     command.arg(format!("--ssl-client-auth={requested}=requested"));
@@ -268,10 +267,8 @@ async fn listeners_apply_their_client_auth_and_the_principal_mapping() {
     command.args(["--tls-certificate=certificate", "--tls-key=key", "--tls-client-ca=ca"]);
     command.arg("--ssl-principal-mapping-rules=RULE:^CN=([AB].*),O=acme$/$1/L");
     command.args(["--acls", "--allow-everyone-if-no-acl-found", "--super-user=alice"]);
-    let _broker = BrokerProcess { child: command.arg("--node-id=0").spawn().unwrap(), port: sasl };
-    while TcpStream::connect(("127.0.0.1", sasl)).await.is_err() {
-        sleep(Duration::from_millis(10)).await;
-    }
+    let mut broker = BrokerProcess::spawn(command.arg("--node-id=0"), sasl);
+    broker.wait_for_log(READY);
     let connect = async |port, user: Option<&str>| {
         let certificate = user.map(|user| authority.issue_certificate(user));
         Client::from_stream(authority.connect(([127, 0, 0, 1], port).into(), certificate).await)
@@ -334,15 +331,15 @@ async fn tls_client_gets_tls_ports_of_all_brokers() {
             ["certificate", "key"]
                 .map(|name| format!("--tls-{name}={}", dir.path().join(name).display())),
         );
-        BrokerProcess { child: command.spawn().unwrap(), port: listeners[0].1 }
+        BrokerProcess::spawn(&mut command, listeners[0].1)
     };
     let ports = [(); 4].map(|()| free_port());
-    let _a = start([("PLAINTEXT", ports[0]), ("SSL", ports[1])]);
-    let _b = start([("SSL", ports[2]), ("PLAINTEXT", ports[3])]);
-    for port in ports {
-        while TcpStream::connect(("127.0.0.1", port)).await.is_err() {
-            sleep(Duration::from_millis(10)).await;
-        }
+    let mut brokers = [
+        start([("PLAINTEXT", ports[0]), ("SSL", ports[1])]),
+        start([("SSL", ports[2]), ("PLAINTEXT", ports[3])]),
+    ];
+    for broker in &mut brokers {
+        broker.wait_for_log(READY);
     }
     let address = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     let plain = wait_for_advertised_ports(async || {
@@ -355,18 +352,13 @@ async fn tls_client_gets_tls_ports_of_all_brokers() {
     assert_eq!(over_tls.await, [ports[1], ports[2]].map(i32::from));
 }
 
-/// Runs the broker with these options until it exits. Returns its exit code and log.
-fn run_to_exit(dir: &Path, options: &[&str]) -> (Option<i32>, String) {
-    let mut command = serve_command();
-    let output = command.arg("--data-dir").arg(dir).args(options).output().unwrap();
-    (output.status.code(), String::from_utf8(output.stderr).unwrap())
-}
-
 #[test]
 fn insecure_or_invalid_listener_settings_fail_at_startup() {
     let dir = TempDir::new().unwrap();
     let data = dir.path().join("data");
-    let (code, log) = run_to_exit(&data, &["--listen=0.0.0.0:0"]);
+    let serve =
+        |options: &[&str]| run_to_exit(serve_command().arg("--data-dir").arg(&data).args(options));
+    let Exit { code, log } = serve(&["--listen=0.0.0.0:0"]);
     assert_eq!(code, Some(2), "{log}");
     for remedy in ["--tls-certificate", "--listen PLAINTEXT://0.0.0.0:0"] {
         assert!(log.contains(remedy), "{log}");
@@ -375,11 +367,11 @@ fn insecure_or_invalid_listener_settings_fail_at_startup() {
     CertificateAuthority::new().create_server_acceptor(dir.path(), true);
     let [certificate, key] = ["certificate", "key"]
         .map(|name| format!("--tls-{name}={}", dir.path().join(name).display()));
-    let (code, log) = run_to_exit(&data, &[&certificate, &key, "--listen=localhost:0"]);
+    let Exit { code, log } = serve(&[&certificate, &key, "--listen=localhost:0"]);
     assert_eq!(code, Some(2), "{log}");
     assert!(log.contains("no listener uses TLS"), "{log}");
     let ca = format!("--tls-key={}", dir.path().join("ca").display());
-    let (code, log) = run_to_exit(&data, &[&certificate, &ca, "--listen=SSL://localhost:0"]);
+    let Exit { code, log } = serve(&[&certificate, &ca, "--listen=SSL://localhost:0"]);
     assert_eq!(code, Some(2), "{log}");
     assert!(log.contains("cannot load") && log.contains("/ca: "), "{log}");
     assert!(log.contains("openssl pkey"), "{log}");
@@ -391,12 +383,9 @@ fn tls_handshake_on_plaintext_listener_is_logged() {
     let port = free_port();
     let mut command = serve_command();
     command.arg("--data-dir").arg(dir.path()).arg(format!("--listen=127.0.0.1:{port}"));
-    let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
-    let mut log = BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap);
-    log.find(|line| line.contains("listening for Kafka clients")).unwrap();
+    let mut broker = BrokerProcess::spawn(&mut command, port);
+    broker.wait_for_log("listening for Kafka clients");
     let mut client = std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
     client.write_all(&[22, 3, 1, 2, 0, 1, 0, 1, 252, 3, 3]).unwrap();
-    assert!(log.any(|line| line.contains("TLS handshake on a plaintext listener")));
-    child.kill().unwrap();
-    child.wait().unwrap();
+    broker.wait_for_log("TLS handshake on a plaintext listener");
 }

@@ -24,8 +24,8 @@ use crate::common::{
     str_bytes, topic_name,
 };
 use crate::compaction::{COMPACTED, advance_and_compact};
+use crate::directories::SmallDisk;
 use crate::memory_budget::wait_until;
-use crate::process::SmallDisk;
 
 #[tokio::test]
 async fn read_committed_sees_records_only_after_commit() {
@@ -623,13 +623,13 @@ async fn end_txn_on_full_disk_is_retriable() {
         println!("skipped: no permission to mount a file system");
         return;
     };
-    let (server, exit) = open_broker(disk.0.path(), 32 * 1024 * 1024);
+    let (server, exit) = open_broker(disk.path(), 32 * 1024 * 1024);
     let mut client = Client::new(&server);
     client.create_topic("t", 1, &[]).await;
     let mut producer = TxnProducer::new(&mut client, "a", 2).await;
     producer.send(&mut client, "t", "1").await;
     // A transaction can still end on a disk that only the broker has filled.
-    let mut foreign = std::fs::File::create(disk.0.path().join("foreign")).unwrap();
+    let mut foreign = std::fs::File::create(disk.path().join("foreign")).unwrap();
     std::io::copy(&mut std::io::repeat(0), &mut foreign).unwrap_err();
     drop(foreign);
     for size in [1_000_000, 30_000, 1_000, 1] {

@@ -1,10 +1,10 @@
 //! Broker processes, and a client that retries as Kafka's do.
 
 use std::collections::BTreeMap;
+use std::env;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
-use std::{env, fs};
 
 use bytes::Bytes;
 use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
@@ -13,27 +13,25 @@ use kafka_protocol::messages::{
     SyncGroupRequest,
 };
 use kafka_protocol::protocol::Request;
-use rustix::process::{Pid, Signal, kill_process};
-use tempfile::NamedTempFile;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use rustix::process::Signal;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::server::{PASSWORD, print_log_on_failure};
+use super::server::PASSWORD;
 use super::{DEADLINE, poll, wait_for, within};
+use crate::broker_process::{BrokerProcess, READY, free_port, straum_command};
 use crate::common::{
     Client, NON_IDEMPOTENT, ProducerFields, batch, decode_fetched, fetch_request, group_id,
     join_group_request, metadata_request, offset_commit_request, offset_fetch_request,
     produce_request, str_bytes,
 };
-use crate::process::{BrokerProcess, free_port, isolated_command};
 
 /// The key type and the key by which the coordinator of the group `g` is found.
 pub(super) const GROUP: (i8, &str) = (0, "g");
 
 /// Returns the binary, without the developer's PostgreSQL settings.
 fn straum() -> Command {
-    let mut command = isolated_command(env!("CARGO_BIN_EXE_straum"));
+    let mut command = straum_command();
     for (name, _) in env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"PG")) {
         command.env_remove(name);
     }
@@ -74,38 +72,30 @@ async fn connect(port: u16) -> Option<Client> {
     Some(Client::from_stream(TcpStream::connect(("127.0.0.1", port)).await.ok()?))
 }
 
+/// A broker whose log must never contain the password, and whose requests are retried.
 pub(super) struct Broker {
     process: BrokerProcess,
-    pub(super) port: u16,
-    monitor_port: u16,
-    log: NamedTempFile,
-}
-
-impl Drop for Broker {
-    fn drop(&mut self) {
-        print_log_on_failure(self.log.path());
-    }
 }
 
 impl Broker {
     /// Starts a broker. `location` is a directory or a URL, and then any options.
     pub(super) fn spawn(location: &[&str], environment: &[(&str, &str)]) -> Self {
         let port = free_port();
-        let monitor_port = free_port();
-        let log = NamedTempFile::new().unwrap();
         let kind = if location[0].contains("://") { "--store" } else { "--data-dir" };
         let mut command = straum();
         command.args(["serve", "--log-retention-ms=-1", kind]).args(location);
         command.arg(format!("--listen=127.0.0.1:{port}"));
-        command.arg(format!("--monitor=127.0.0.1:{monitor_port}"));
-        command.envs(environment.iter().copied()).stderr(log.reopen().unwrap());
-        let process = BrokerProcess { child: command.spawn().unwrap(), port };
-        Self { process, port, monitor_port, log }
+        command.arg("--monitor=127.0.0.1:0").envs(environment.iter().copied());
+        Self { process: BrokerProcess::spawn(&mut command, port) }
+    }
+
+    pub(super) fn port(&self) -> u16 {
+        self.process.port
     }
 
     pub(super) async fn start(location: &[&str]) -> Self {
         let broker = Self::spawn(location, &[]);
-        broker.wait_for_log("broker is ready").await;
+        broker.wait_for_log(READY).await;
         broker
     }
 
@@ -113,7 +103,7 @@ impl Broker {
     pub(super) async fn assert_rejected(location: &[&str], reason: &str) {
         let mut broker = Self::spawn(location, &[]);
         let code = poll(async || {
-            assert!(!broker.log().contains("broker is ready"), "the broker has started");
+            assert!(!broker.log().contains(READY), "the broker has started");
             broker.process.child.try_wait().unwrap()
         });
         let code = within(DEADLINE, "a rejection", code).await.code();
@@ -136,7 +126,7 @@ impl Broker {
     }
 
     pub(super) fn log(&self) -> String {
-        let log = String::from_utf8_lossy(&fs::read(self.log.path()).unwrap()).into_owned();
+        let log = self.process.log();
         assert!(std::thread::panicking() || !log.contains(PASSWORD), "{log}");
         log
     }
@@ -146,7 +136,7 @@ impl Broker {
     }
 
     pub(super) fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.process.child), signal).unwrap();
+        self.process.child.signal(signal);
     }
 
     pub(super) fn resident_mib(&self) -> u64 {
@@ -156,22 +146,18 @@ impl Broker {
     }
 
     /// Sends a request to the HTTP listener, with a console token.
-    pub(super) async fn http(&self, request: &str, token: &str) -> String {
-        let host = format!("127.0.0.1:{}", self.monitor_port);
-        let mut stream = TcpStream::connect(&host).await.unwrap();
+    pub(super) fn http(&self, request: &str, token: &str) -> String {
+        let host = self.process.console_address();
         let request = format!(
             "{request} HTTP/1.0\r\nHost: {host}\r\nOrigin: http://{host}\r\n\
              Sec-Fetch-Site: same-origin\r\nX-Straum-Token: {token}\r\nContent-Length: 2\r\n\r\n{{}}"
         );
-        stream.write_all(request.as_bytes()).await.unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).await.unwrap();
-        response
+        String::from_utf8(self.process.http(&request)).unwrap()
     }
 
     pub(super) async fn wait_for_metric(&self, name: &str, value: &str) {
         wait_for(&format!("{name} to be {value}"), async || {
-            let metrics = self.http("GET /metrics", "").await;
+            let metrics = self.http("GET /metrics", "");
             let mut samples = metrics.lines().filter_map(|line| line.split_once(' '));
             samples.any(|sample| (sample.0.trim_end_matches("{}"), sample.1) == (name, value))
         })
@@ -192,11 +178,11 @@ impl Broker {
     }
 
     pub(super) async fn client(&self) -> Client {
-        self.retry("a connection", async || connect(self.port).await).await
+        self.retry("a connection", async || connect(self.port()).await).await
     }
 
     pub(super) async fn call<Q: Request>(&self, request: &Q, version: i16) -> Option<Q::Response> {
-        connect(self.port).await?.try_call(request, version).await
+        connect(self.port()).await?.try_call(request, version).await
     }
 
     pub(super) async fn metadata(&self) -> MetadataResponse {

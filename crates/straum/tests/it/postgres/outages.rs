@@ -15,8 +15,8 @@ use super::proxy::{Edits, Proxy};
 use super::rules::{ALL_RULES, safety_window};
 use super::server::{Server, program, url};
 use super::{DEADLINE, fault_length, poll, run, within};
+use crate::broker_process::ChildProcess;
 use crate::common::produce_request;
-use crate::process::BrokerProcess;
 
 const CONNECTIONS_PER_BROKER: i64 = 8;
 
@@ -183,8 +183,7 @@ fn pg_dump_blocks_neither_appends_nor_trims_and_space_is_reused_after_it() {
         broker.fill(1).await;
         // Nothing reads its output, so it keeps its snapshot and its locks.
         let mut dump = Command::new(program("pg_dump"));
-        let child = dump.arg(server.url()).stdout(Stdio::piped()).spawn().unwrap();
-        let dump = BrokerProcess { child, port: 0 };
+        let dump = ChildProcess::spawn(dump.arg(server.url()).stdout(Stdio::piped()));
         let is_dumping = "EXISTS (SELECT FROM pg_stat_activity WHERE query LIKE 'COPY straum.j%')";
         server.wait_until(is_dumping).await;
 

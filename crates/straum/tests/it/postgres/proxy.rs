@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use super::server::{Server, url};
 use super::wait_for;
-use crate::process::free_port;
+use crate::broker_process::free_port;
 
 /// Replacements in the text of statements, including those that create the schema, and of notices.
 pub(super) type Edits = &'static [(&'static str, &'static str)];

@@ -1,18 +1,18 @@
 //! PostgreSQL servers and poolers in temporary directories.
 
+use std::env;
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::LazyLock;
-use std::{env, thread};
 
 use tempfile::TempDir;
 use tokio_postgres::{NoTls, SimpleQueryMessage};
 
 use super::{report_skipped, wait_for};
-use crate::process::free_port;
+use crate::broker_process::{free_port, print_log_on_failure};
 
 /// The password of the role `app`. The roles `postgres` and `straum` need none.
 pub(super) const PASSWORD: &str = "hunter2";
@@ -98,15 +98,6 @@ impl Daemon {
 impl Drop for Daemon {
     fn drop(&mut self) {
         self.0.wait().ok(); // This closes its stdin.
-    }
-}
-
-/// Prints the end of a log if the test is failing.
-pub(super) fn print_log_on_failure(path: &Path) {
-    if thread::panicking() {
-        let log = fs::read_to_string(path).unwrap_or_default();
-        let lines: Vec<_> = log.lines().collect();
-        println!("--- {}\n{}", path.display(), lines[lines.len().saturating_sub(25)..].join("\n"));
     }
 }
 

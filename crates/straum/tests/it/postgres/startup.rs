@@ -7,7 +7,7 @@ use super::broker::{Broker, bucket_url, run_command};
 use super::proxy::{Fault, Proxy};
 use super::run;
 use super::server::{PASSWORD, Server, url};
-use crate::process::snapshot_directory;
+use crate::directories::snapshot_directory;
 
 /// Describes the schemas, the tables, and the cluster in the schema `straum`.
 const FINGERPRINT: &str = "

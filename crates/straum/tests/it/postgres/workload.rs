@@ -129,7 +129,7 @@ fn killed_or_paused_broker_leaves_metadata_and_its_group_moves() {
             brokers[0].wait_for_brokers(brokers.len()).await;
             let find = async || brokers[0].find_coordinator(GROUP).await;
             let port = brokers[0].retry("the coordinator", find).await;
-            let failed = brokers.remove(brokers.iter().position(|it| it.port == port).unwrap());
+            let failed = brokers.remove(brokers.iter().position(|it| it.port() == port).unwrap());
             failed.signal(signal);
 
             let survivor = &brokers[0];

@@ -25,8 +25,8 @@ use crate::common::{
     enforce_acls, group_id, in_memory_server, open_broker, produce_request, server_with_super_user,
     start_server, str_bytes, topic_resource,
 };
+use crate::directories::SmallDisk;
 use crate::memory_budget::{small_server, wait_until};
-use crate::process::SmallDisk;
 use crate::simulated::Simulation;
 use crate::write_path::run_in_every_mode;
 
@@ -546,13 +546,13 @@ async fn full_disk_fails_acquisitions_and_acknowledgements_and_loses_nothing() {
         println!("skipped: mounting is not permitted");
         return;
     };
-    let (server, exit) = open_broker(disk.0.path(), 32 << 20);
+    let (server, exit) = open_broker(disk.path(), 32 << 20);
     let mut queue = Queue::create(&[Arc::clone(&server)], 1).await;
     let mut a = queue.consumer(0, "a").await;
     assert_eq!(a.poll().await, [(0, 0, 1)]);
     queue.produce(1).await;
     // Consumers can still work on a disk that only the broker has filled.
-    let mut foreign = std::fs::File::create(disk.0.path().join("foreign")).unwrap();
+    let mut foreign = std::fs::File::create(disk.path().join("foreign")).unwrap();
     std::io::copy(&mut std::io::repeat(0), &mut foreign).unwrap_err();
     drop(foreign);
     for size in [1_000_000, 30_000, 1_000, 1] {

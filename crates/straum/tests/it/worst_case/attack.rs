@@ -38,8 +38,8 @@ use super::delivery::{ATTACKER, Delivery, connect};
 use super::fixture::{Fixture, Scale};
 use super::report::{self, Round};
 use super::requests::{Case, MAX_VARIED_BYTES, cases, copies};
+use crate::broker_process::{BINARY, ChildProcess, free_port, isolated_command};
 use crate::common::Client;
-use crate::process::{BrokerProcess, free_port, isolated_command};
 
 const SCALE: Scale = Scale { groups: 10_000, partitions: 50_000, large_bytes: 1_000_000 };
 
@@ -101,8 +101,11 @@ impl Log {
     }
 }
 
+/// The broker under attack. Its log goes through a pipe, because the report needs to know when each
+/// line arrived.
 struct Target {
-    process: BrokerProcess,
+    child: ChildProcess,
+    port: u16,
     metrics_port: u16,
     log: Arc<Mutex<Log>>,
     _dir: tempfile::TempDir,
@@ -113,17 +116,17 @@ impl Target {
         let dir = tempfile::tempdir().unwrap();
         let (port, metrics_port) =
             setting("PORT").map_or_else(|| (free_port(), free_port()), |port| (port, port + 1));
-        let binary = setting("BROKER").unwrap_or(env!("CARGO_BIN_EXE_straum").to_owned());
+        let binary = setting("BROKER").unwrap_or(BINARY.to_owned());
         let options = setting("OPTIONS").unwrap_or("--data-dir {dir}".to_owned());
-        let mut child = isolated_command(&binary)
+        let mut command = isolated_command(binary);
+        command
             .args(["serve", &format!("--listen=127.0.0.1:{port}")])
             .arg(format!("--monitor=127.0.0.1:{metrics_port}"))
             .args((memory_mb > 0).then(|| format!("--memory={memory_mb}MB")))
             .args(options.replace("{dir}", dir.path().to_str().unwrap()).split_whitespace())
             .stdout(Stdio::null())
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
+            .stderr(Stdio::piped());
+        let mut child = ChildProcess::spawn(&mut command);
         let file = setting::<String>("LOG").map(|path| File::create(path).unwrap());
         let log = Arc::new(Mutex::new(Log { file, ..Log::default() }));
         let lines = BufReader::new(child.stderr.take().unwrap()).lines();
@@ -131,8 +134,7 @@ impl Target {
         thread::spawn(move || {
             lines.map_while(Result::ok).for_each(|line| shared.lock().unwrap().record(line));
         });
-        let mut target =
-            Self { process: BrokerProcess { child, port }, metrics_port, log, _dir: dir };
+        let mut target = Self { child, port, metrics_port, log, _dir: dir };
         while connect(OWNER, port, None).await.is_err() {
             sleep(Duration::from_millis(50)).await;
             assert_eq!(target.exit(), None);
@@ -142,12 +144,12 @@ impl Target {
 
     /// Describes how the broker exited, if it has.
     fn exit(&mut self) -> Option<String> {
-        let status = self.process.child.try_wait().unwrap()?;
+        let status = self.child.try_wait().unwrap()?;
         Some(format!("the broker exited with {status}: {}", self.log.lock().unwrap().last_line))
     }
 
     fn proc_path(&self, file: &str) -> String {
-        format!("/proc/{}/{file}", self.process.child.id())
+        format!("/proc/{}/{file}", self.child.id())
     }
 
     /// Returns a size from `/proc/PID/status` in bytes, or 0 if the broker has exited.
@@ -221,7 +223,7 @@ impl Attack {
         step: impl AsyncFnOnce(&mut Fixture, &mut Client) -> Option<()>,
     ) {
         self.start_round(name.into(), format!("({name})"));
-        if let Ok(stream) = connect(OWNER, self.target.process.port, None).await {
+        if let Ok(stream) = connect(OWNER, self.target.port, None).await {
             let mut client = Client::from_stream(stream);
             timeout(2 * MAX_ROUND, step(&mut self.fixture, &mut client)).await.ok();
         }
@@ -264,7 +266,7 @@ impl Attack {
                 frame.len()
             ),
         );
-        let port = self.target.process.port;
+        let port = self.target.port;
         let mut frames = copies(frame);
         let request_bytes =
             frame.len() * if frame.len() <= MAX_VARIED_BYTES { count * requests } else { 1 };
@@ -390,7 +392,7 @@ async fn broker_and_bystander_survive() {
     let memory_mb = setting("MEMORY_MB").unwrap_or(256);
     let target = Target::start(memory_mb).await;
     let started = Instant::now();
-    let port = target.process.port;
+    let port = target.port;
     let client_at = async |source| Client::from_stream(connect(source, port, None).await.unwrap());
     let group = bystander::prepare(&mut client_at(Ipv4Addr::LOCALHOST).await).await;
     let fixture = Fixture::create(SCALE, async || client_at(OWNER).await).await;
