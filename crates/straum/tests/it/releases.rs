@@ -36,7 +36,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::common::{ADMIN, Client, super_user};
 use crate::compaction::DAY_MS;
-use crate::postgres::server::Server;
+use crate::real_postgres::server::Server;
 use crate::storage_command::storage;
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures");

@@ -1,6 +1,6 @@
-//! Tests of the real binary against real PostgreSQL servers. They run only if `STRAUM_POSTGRES_BIN`
-//! names PostgreSQL's `bin` directory. With `STRAUM_LONG_FAULTS=1`, an outage lasts a minute and
-//! `pg_dump` runs for ten.
+//! Tests of the real binary against real PostgreSQL servers. They are ignored by default, and fail
+//! unless `STRAUM_POSTGRES_BIN` names PostgreSQL's `bin` directory. Two also need PgBouncer. With
+//! `STRAUM_LONG_FAULTS=1`, an outage lasts a minute and `pg_dump` runs for ten.
 
 mod broker;
 mod deployment;
@@ -12,11 +12,10 @@ mod smoke;
 mod startup;
 mod workload;
 
-use std::io::Write;
+use std::env;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Once;
+use std::path::PathBuf;
 use std::time::Duration;
-use std::{env, io};
 
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
@@ -24,37 +23,26 @@ use tokio::time::{sleep, timeout};
 /// How long to wait for something that must happen, on a heavily loaded machine.
 const DEADLINE: Duration = Duration::from_secs(90);
 
-/// Writes to the real stderr, because the test harness hides the output of a passing test.
-fn report_skipped(what: &str) {
-    io::stderr().write_all(format!("\nskipped {what}\n").as_bytes()).unwrap();
-}
-
-fn has_postgres() -> bool {
-    static REPORT: Once = Once::new();
-    let is_set = env::var_os("STRAUM_POSTGRES_BIN").is_some_and(|dir| !dir.is_empty());
-    if !is_set {
-        let reason = "the PostgreSQL tests: set STRAUM_POSTGRES_BIN to PostgreSQL's bin directory";
-        REPORT.call_once(|| report_skipped(reason));
-    }
-    is_set
+/// Returns the directory of PostgreSQL's programs.
+fn postgres_bin() -> PathBuf {
+    let dir = env::var_os("STRAUM_POSTGRES_BIN").unwrap_or_default();
+    assert!(!dir.is_empty(), "set STRAUM_POSTGRES_BIN to PostgreSQL's bin directory");
+    dir.into()
 }
 
 /// Runs a scenario. It may block, since proxies run on other threads.
 fn run(scenario: impl Future<Output = ()>) {
-    if has_postgres() {
-        Runtime::new().unwrap().block_on(Box::pin(scenario));
-    }
+    postgres_bin(); // Otherwise only the first test would say why, and poison `TEMPLATE`.
+    Runtime::new().unwrap().block_on(Box::pin(scenario));
 }
 
 /// Runs a scenario that must fail, and with this message.
 fn run_to_failure(expected: &str, scenario: impl Future<Output = ()>) {
-    if has_postgres() {
-        let result = catch_unwind(AssertUnwindSafe(|| run(scenario)));
-        let Err(panic) = result else { panic!("the scenario passed; do the edits match the SQL?") };
-        let text = panic.downcast_ref::<String>().map(String::as_str);
-        let message = text.or(panic.downcast_ref::<&str>().copied()).unwrap();
-        assert!(message.contains(expected), "the scenario failed for another reason: {message}");
-    }
+    let result = catch_unwind(AssertUnwindSafe(|| run(scenario)));
+    let Err(panic) = result else { panic!("the scenario passed; do the edits match the SQL?") };
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    let message = text.or(panic.downcast_ref::<&str>().copied()).unwrap();
+    assert!(message.contains(expected), "the scenario failed for another reason: {message}");
 }
 
 /// Returns the duration of a fault whose full length is `long_seconds`.

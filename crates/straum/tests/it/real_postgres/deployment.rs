@@ -9,15 +9,17 @@ use super::{run, wait_for};
 use crate::tls::CertificateAuthority;
 
 #[test]
+#[ignore = "needs PostgreSQL and PgBouncer"]
 fn cluster_works_behind_pgbouncer_in_transaction_mode() {
     run(async {
         let server = Server::primary().await;
-        let Some(pooler) = Pooler::start(&server, 4).await else { return };
+        let pooler = Pooler::start(&server, 4).await;
         exercise(&[&pooler.url]).await;
     });
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn cluster_works_if_the_default_isolation_level_is_serializable() {
     run(async {
         let server = Server::primary().await;
@@ -27,6 +29,7 @@ fn cluster_works_if_the_default_isolation_level_is_serializable() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn verify_full_checks_the_issuer_and_the_host_name() {
     run(async {
         let mut server = Server::primary().await;
@@ -58,6 +61,7 @@ fn verify_full_checks_the_issuer_and_the_host_name() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn two_clusters_share_a_database_as_a_role_that_owns_only_their_schemas() {
     run(async {
         let server = Server::primary().await;
@@ -78,6 +82,7 @@ fn two_clusters_share_a_database_as_a_role_that_owns_only_their_schemas() {
 
 /// The helpers check every log and every command's output.
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn password_is_in_no_log_metric_or_console_page() {
     run(async {
         let mut server = Server::primary().await;
@@ -106,6 +111,7 @@ fn password_is_in_no_log_metric_or_console_page() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn connection_settings_come_from_variables_and_the_password_file() {
     run(async {
         let server = Server::primary().await;
@@ -124,6 +130,7 @@ fn connection_settings_come_from_variables_and_the_password_file() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn log_and_metrics_state_the_durability() {
     run(async {
         let primary = Server::primary().await;
@@ -142,6 +149,7 @@ fn log_and_metrics_state_the_durability() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn doctor_checks_a_database_and_creates_nothing() {
     run(async {
         let mut primary = Server::primary().await;
@@ -170,6 +178,7 @@ fn doctor_checks_a_database_and_creates_nothing() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn copy_moves_a_running_cluster_between_any_two_modes() {
     /// A directory (0), a bucket (1), a database (2), and both (3), with each ordered pair once.
     const MODES: [u8; 13] = [0, 1, 0, 2, 0, 3, 1, 2, 1, 3, 2, 3, 0];

@@ -94,26 +94,31 @@ pub(super) async fn ride_out(outage: Outage, edits: Edits) {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn cluster_rides_out_a_stopped_database() {
     run(ride_out(Outage::Down, ALL_RULES));
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn cluster_rides_out_a_read_only_database() {
     run(ride_out(Outage::ReadOnly, ALL_RULES));
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn cluster_rides_out_a_full_database() {
     run(ride_out(Outage::Full, ALL_RULES));
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn cluster_rides_out_a_missing_standby() {
     run(ride_out(Outage::NoStandby, ALL_RULES));
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn brokers_leave_a_corrupt_primary_that_keeps_running() {
     run(async {
         let (primary, standby) = Server::pair().await;
@@ -133,6 +138,7 @@ fn brokers_leave_a_corrupt_primary_that_keeps_running() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn silent_connections_are_replaced() {
     run(async {
         let server = Server::primary().await;
@@ -146,6 +152,7 @@ fn silent_connections_are_replaced() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn journal_is_bounded_while_the_bucket_is_down() {
     run(async {
         let server = Server::primary().await;
@@ -174,6 +181,7 @@ fn journal_is_bounded_while_the_bucket_is_down() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn pg_dump_blocks_neither_appends_nor_trims_and_space_is_reused_after_it() {
     run(async {
         let server = Server::primary().await;

@@ -11,6 +11,7 @@ use super::workload::exercise;
 use crate::common::{NON_IDEMPOTENT, batch, produce_request};
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn cluster_works_with_only_a_database() {
     run(async {
         let server = Server::primary().await;
@@ -19,6 +20,7 @@ fn cluster_works_with_only_a_database() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn cluster_works_with_a_database_and_a_bucket() {
     run(async {
         let server = Server::primary().await;
@@ -28,11 +30,13 @@ fn cluster_works_with_a_database_and_a_bucket() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn databases_of_all_releases_are_served() {
     run(crate::releases::check_databases());
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn reinitialized_host_neither_splits_nor_halts_the_cluster() {
     run(async {
         let mut server = Server::primary().await;
@@ -57,11 +61,13 @@ fn reinitialized_host_neither_splits_nor_halts_the_cluster() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn canceled_commit_is_not_believed() {
     run(cancel_commit(ALL_RULES));
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn entry_takes_effect_once_if_the_response_to_its_commit_is_lost() {
     run(async {
         let server = Server::primary().await;

@@ -23,7 +23,13 @@ const SPARE_OLDEST_ENTRIES: (&str, &str) =
 /// fail with that message.
 macro_rules! scenarios {
     ($($name:ident: $scenario:expr $(=> $message:expr)?;)*) => {
-        $(#[test] fn $name() { scenarios!(@run $scenario $(, $message)?); })*
+        $(
+            #[test]
+            #[ignore = "needs PostgreSQL"]
+            fn $name() {
+                scenarios!(@run $scenario $(, $message)?);
+            }
+        )*
     };
     (@run $scenario:expr) => { run($scenario) };
     (@run $scenario:expr, $message:expr) => { run_to_failure($message, $scenario) };
@@ -172,7 +178,7 @@ async fn lose_unconfirmed_commit(interruption: Interruption, edits: Edits) {
 
 async fn cancel_behind_pooler() {
     let (mut primary, mut standby) = Server::pair().await;
-    let Some(pooler) = Pooler::start(&primary, 1).await else { return };
+    let pooler = Pooler::start(&primary, 1).await;
     let broker = Broker::start(&[&pooler.url]).await;
     broker.produce("before").await;
     let settings = "SET synchronous_commit = local; SET client_min_messages = error";

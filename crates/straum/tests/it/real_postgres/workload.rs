@@ -57,6 +57,7 @@ pub(super) async fn exercise(location: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn diskless_records_bypass_the_database_and_their_uploads_delay_no_other_topic() {
     run(async {
         let server = Server::primary().await;
@@ -83,6 +84,7 @@ fn diskless_records_bypass_the_database_and_their_uploads_delay_no_other_topic()
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn pipelined_records_keep_their_order_while_diskless_is_toggled() {
     run(async {
         let server = Server::primary().await;
@@ -117,6 +119,7 @@ fn pipelined_records_keep_their_order_while_diskless_is_toggled() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn killed_or_paused_broker_leaves_metadata_and_its_group_moves() {
     run(async {
         let server = Server::primary().await;
@@ -151,6 +154,7 @@ fn killed_or_paused_broker_leaves_metadata_and_its_group_moves() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn deleted_records_and_abandoned_uploads_leave_the_database() {
     run(async {
         let server = Server::primary().await;
@@ -175,6 +179,7 @@ fn deleted_records_and_abandoned_uploads_leave_the_database() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn lost_row_of_a_segment_costs_as_many_records_as_a_corrupt_one() {
     run(async {
         let server = Server::primary().await;
@@ -199,6 +204,7 @@ fn lost_row_of_a_segment_costs_as_many_records_as_a_corrupt_one() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn verify_reports_a_corrupt_row_that_only_brokers_need() {
     run(async {
         // After a trim, the first row is the last entry of the snapshot.

@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 use tempfile::TempDir;
 use tokio_postgres::{NoTls, SimpleQueryMessage};
 
-use super::{report_skipped, wait_for};
+use super::{postgres_bin, wait_for};
 use crate::broker_process::{free_port, print_log_on_failure};
 
 /// The password of the role `app`. The roles `postgres` and `straum` need none.
@@ -35,7 +35,7 @@ const HBA: &str = "
 ";
 
 pub(super) fn program(name: &str) -> PathBuf {
-    Path::new(&env::var_os("STRAUM_POSTGRES_BIN").unwrap()).join(name)
+    postgres_bin().join(name)
 }
 
 pub(super) fn url(ports: &[u16]) -> String {
@@ -277,13 +277,11 @@ pub(super) struct Pooler {
 }
 
 impl Pooler {
-    /// Returns `None` if it is not installed.
-    pub(super) async fn start(server: &Server, pool_size: u32) -> Option<Self> {
+    pub(super) async fn start(server: &Server, pool_size: u32) -> Self {
         let path = env::var("PATH").unwrap_or_default() + ":/usr/sbin";
         let mut programs = env::split_paths(&path).map(|dir| dir.join("pgbouncer"));
         let Some(program) = programs.find(|program| program.exists()) else {
-            report_skipped("a PgBouncer test: pgbouncer is not installed");
-            return None;
+            panic!("this test needs PgBouncer, but pgbouncer is not in PATH or /usr/sbin")
         };
         let dir = TempDir::new().unwrap();
         let port = free_port();
@@ -297,6 +295,6 @@ impl Pooler {
         let daemon = Daemon::spawn(dir.path(), &program, "pgbouncer.ini", "KILL");
         let url = url(&[port]);
         wait_for("PgBouncer", async || try_sql(&url, "SELECT 1").await.is_ok()).await;
-        Some(Self { _daemon: daemon, _dir: dir, url })
+        Self { _daemon: daemon, _dir: dir, url }
     }
 }

@@ -30,6 +30,7 @@ async fn start_ten_at_once(server: &Server, location: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn ten_brokers_create_one_cluster_in_a_database() {
     run(async {
         let server = Server::primary().await;
@@ -38,6 +39,7 @@ fn ten_brokers_create_one_cluster_in_a_database() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn ten_brokers_create_one_cluster_in_a_database_and_a_bucket() {
     run(async {
         let server = Server::primary().await;
@@ -47,6 +49,7 @@ fn ten_brokers_create_one_cluster_in_a_database_and_a_bucket() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn broker_waits_for_a_database_that_is_not_up() {
     run(async {
         let mut server = Server::primary().await;
@@ -59,6 +62,7 @@ fn broker_waits_for_a_database_that_is_not_up() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn broker_waits_for_a_standby_to_replay_the_creation_of_its_role() {
     run(async {
         let (primary, standby) = Server::pair().await;
@@ -74,6 +78,7 @@ fn broker_waits_for_a_standby_to_replay_the_creation_of_its_role() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn attempts_to_start_without_the_standby_leave_no_backends_behind() {
     run(async {
         let (primary, mut standby) = Server::pair().await;
@@ -93,6 +98,7 @@ fn attempts_to_start_without_the_standby_leave_no_backends_behind() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn role_that_cannot_find_its_backends_is_rejected() {
     run(async {
         let server = Server::primary().await;
@@ -106,6 +112,7 @@ fn role_that_cannot_find_its_backends_is_rejected() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn broker_starts_over_if_the_database_stalls_during_the_start() {
     run(async {
         let server = Server::primary().await;
@@ -119,6 +126,7 @@ fn broker_starts_over_if_the_database_stalls_during_the_start() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn broker_waits_for_a_promotion_if_all_of_several_hosts_are_standbys() {
     run(async {
         let primary = Server::primary().await;
@@ -132,6 +140,7 @@ fn broker_waits_for_a_promotion_if_all_of_several_hosts_are_standbys() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn unusable_database_is_rejected_in_one_line_and_left_unchanged() {
     run(async {
         let server = Server::primary().await;
@@ -167,6 +176,7 @@ fn unusable_database_is_rejected_in_one_line_and_left_unchanged() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn bucket_and_database_that_do_not_belong_together_are_rejected() {
     run(async {
         let server = Server::primary().await;
