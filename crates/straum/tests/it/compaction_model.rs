@@ -15,6 +15,7 @@ use straum_engine::{
     Append, COMPACTED_PREFIX, Command, Engine, Now, Outcome, Payloads, ReadBudget,
 };
 use straum_protocol::batch::{base_offset, put_prefix, with_append_time};
+use straum_test_scale::scaled;
 
 use crate::common::{DecodedRecord, compressed_batch, decode_fetched};
 
@@ -361,7 +362,7 @@ fn read_that_grows_when_rewritten_is_appended_in_parts() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(40))]
+    #![proptest_config(ProptestConfig::with_cases(scaled(40)))]
 
     #[test]
     fn compaction_retains_latest_record_of_each_key(

@@ -1,7 +1,7 @@
 //! Deterministic simulation of consumer groups. Members join, leave, pause, crash and restart on a
 //! simulated clock. The tests drive the group state machines directly, without a broker or sockets.
 //!
-//! To run more seeds: `STRAUM_SEEDS=20000 cargo test --release -p straum --test it groups::`
+//! To run more seeds: `STRAUM_TEST_SCALE=200 cargo test --release -p straum --test it groups::`
 
 mod classic;
 mod consumer;
@@ -19,6 +19,7 @@ use straum_broker::metadata::acls::AclOptions;
 use straum_broker::metadata::image::MetadataImage;
 use straum_broker::metadata::shards::Shard;
 use straum_engine::{Engine, Now};
+use straum_test_scale::scaled;
 use uuid::Uuid;
 
 use crate::common::str_bytes;
@@ -26,8 +27,7 @@ use crate::common::str_bytes;
 const MEMORY_BYTES: usize = 32 << 20;
 
 fn seeds_to_run() -> Range<u64> {
-    let seeds = std::env::var("STRAUM_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
-    0..seeds.unwrap_or(100)
+    0..scaled(100).into()
 }
 
 fn empty_image() -> Arc<MetadataImage> {

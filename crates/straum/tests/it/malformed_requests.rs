@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::{panic, process, thread};
 
 use straum_broker::api::{APIS, ApiSpec};
+use straum_test_scale::scaled;
 
 use crate::common::{Client, NON_IDEMPOTENT, batch, decode_hex, in_memory_server};
 
@@ -49,7 +50,7 @@ async fn broker_keeps_serving_after_malformed_requests() {
     let requests = TRANSCRIPT.lines().filter_map(|line| line.strip_prefix("> "));
     let recorded: Vec<_> = requests.map(decode_hex).collect();
     let server = in_memory_server();
-    for n in 0..3_000 {
+    for n in 0..scaled(3_000) {
         let mut client = Client::new(&server);
         let request = mutate_request(&mut rng, &recorded);
         client.send(&u32::try_from(request.len()).unwrap().to_be_bytes()).await;

@@ -18,6 +18,7 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::{Decodable, HeaderVersion};
 use rustix::process::Signal;
+use straum_test_scale::scaled;
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 use uuid::Uuid;
@@ -114,11 +115,11 @@ async fn receive_create_topics_response(client: &mut Client) -> Option<(TopicNam
     Some((topic.name, topic.topic_id))
 }
 
-/// Guards against the bug in nats-server#6888. Set `STRAUM_KILLS=200` for a longer run.
+/// Guards against the bug in nats-server#6888.
 #[tokio::test]
 async fn topic_creation_is_durable_and_atomic_across_kills() {
     const TOPICS_PER_ROUND: u32 = 50;
-    let kills = std::env::var("STRAUM_KILLS").map_or(10, |kills| kills.parse().unwrap());
+    let kills = scaled(10);
     let partitions = |n: u32| 1 + n % 5;
     let dir = TempDir::new().unwrap();
     let mut acknowledged = HashMap::new();

@@ -1,6 +1,6 @@
 //! Tests of `straum storage`, and of brokers whose storage is corrupt, with the real binary. The
-//! engine's `admin` tests cover many more kinds of damage. With `STRAUM_SEEDS` set, the campaign
-//! here runs all its cases rather than a sample.
+//! engine's `admin` tests cover many more kinds of damage. The campaign here runs a sample of
+//! its cases at scale 1, and all of them from scale 7 on.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::ConsumerGroupHeartbeatResponse;
 use serde_json::Value;
+use straum_test_scale::scaled;
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 
@@ -261,7 +262,9 @@ async fn campaign_damages_each_kind_of_file_before_a_start_and_under_a_running_b
                 | ("segment/", Harm::Truncate, true)
         )
     };
-    cases.retain(|case| std::env::var_os("STRAUM_SEEDS").is_some() || is_sampled(case));
+    let sample_size = cases.iter().filter(|case| is_sampled(case)).count();
+    cases.sort_by_key(|case| !is_sampled(case));
+    cases.truncate(scaled(sample_size.try_into().unwrap()) as usize);
     for cases in cases.chunks(3) {
         let run = |&(kind, harm, is_running)| {
             tokio::task::spawn_blocking(move || {

@@ -11,6 +11,7 @@ use straum_engine::{
     Command, Engine, JournalId, Now, OpenError, OpenReport, Options, ReadBudget, ReadError,
     TOPIC_PREFIX, WriteBatch, partition_log,
 };
+use straum_test_scale::scaled_stride;
 use uuid::Uuid;
 
 const NOW: Now = Now { time_ms: 1_000, elapsed_ms: 0 };
@@ -196,10 +197,10 @@ fn classify_recovery(
     "a read returns an error"
 }
 
-/// Covers nats-server#7549 and nats-server#7556. Set `STRAUM_STRIDE=1` to test every byte.
+/// Covers nats-server#7549 and nats-server#7556. From scale 7 on, this tests every byte.
 #[test]
 fn bit_flip_or_truncated_file_never_loses_data_silently() {
-    let stride = std::env::var("STRAUM_STRIDE").map_or(7, |stride| stride.parse().unwrap());
+    let stride = scaled_stride(7).min(7); // A longer stride could miss one of the outcomes.
     let files = SimulatedFileSystem::new(1);
     let states = expected_states(&files);
     let last = &states[STEPS as usize];

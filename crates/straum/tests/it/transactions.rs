@@ -15,6 +15,7 @@ use kafka_protocol::messages::{
 use straum_broker::api::server::ServerState;
 use straum_broker::background::transactions::build_timeout_aborts;
 use straum_engine::{Now, Outcome};
+use straum_test_scale::scaled;
 
 use crate::common::{
     CONTROL, Client, EncodedRecords, EndOffsets, NON_IDEMPOTENT, OnDiskBroker, ProducerFields,
@@ -540,7 +541,7 @@ async fn latest_committed_values(client: &mut Client) -> BTreeMap<String, String
 
 #[tokio::test]
 async fn compaction_retains_latest_committed_values_and_never_exposes_aborted_ones() {
-    for seed in 0..3 {
+    for seed in 0..u64::from(scaled(3)) {
         let mut rng = fastrand::Rng::with_seed(seed);
         let mut broker = OnDiskBroker::with_segment_bytes(4 * 1024);
         broker.client.create_topic("t", 1, &COMPACTED).await;

@@ -26,6 +26,7 @@ use straum_engine::{
     WriteBatch,
 };
 use straum_storage::journal_store::{EntryLookup, JournalStore};
+use straum_test_scale::scaled;
 use tokio::time::sleep;
 
 use super::Simulation;
@@ -330,8 +331,7 @@ fn journal_that_went_backwards_halts_a_broker_at_its_next_read() {
 
 #[test]
 fn nothing_is_lost_or_duplicated_under_random_database_faults() {
-    let seeds = std::env::var("STRAUM_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
-    for seed in 0..seeds.unwrap_or(2) {
+    for seed in 0..u64::from(scaled(2)) {
         let mut scenario = Scenario::new(JournalProfile::Database, None);
         let mut rng = Rng::with_seed(seed);
         for _ in 0..30 {

@@ -1,5 +1,5 @@
-//! Randomized fault injection. To run more seeds: `STRAUM_SEEDS=200 cargo test --release -p straum
-//! --test it simulated::random`.
+//! Randomized fault injection. To run more seeds:
+//! `STRAUM_TEST_SCALE=200 cargo test --release -p straum --test it simulated::random`.
 //!
 //! Odd seeds keep the journal in a database. A seed reproduces the faults, but not thread
 //! scheduling or hash map iteration order.
@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use straum_engine::replica::JournalProfile;
+use straum_test_scale::scaled;
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{Instant, timeout};
 
@@ -221,8 +222,7 @@ impl ChaosRun {
 
 #[test]
 fn groups_stay_consistent_zombies_are_fenced_and_topics_are_linearizable_under_random_faults() {
-    let seeds = std::env::var("STRAUM_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
-    for seed in 0..seeds.unwrap_or(1) {
+    for seed in 0..u64::from(scaled(1)) {
         println!("seed {seed}");
         let mut run = ChaosRun::start(seed);
         while run.simulation.now().elapsed_ms < FAULT_PHASE_MS {
