@@ -92,7 +92,7 @@ impl NodeCase {
     }
 }
 
-/// The requests that `examples/repeat_request.rs` can send to a disk-backed broker, each with its
+/// The requests that `repeat_request.rs` can send to a disk-backed broker, each with its
 /// number of repetitions.
 const BROKER_CASES: [(&str, u32); 3] =
     [("produce", 1_000), ("fetch", 1_000), ("fetch old records", 100)];
@@ -146,17 +146,20 @@ fn mixed_body(number: u32) -> String {
 
 /// Builds an executable with the `bench` profile. It is not a dependency of this benchmark, because
 /// it would then be built with test-only features.
-fn cargo_build(target: &[&str]) -> PathBuf {
+fn cargo_build(package: &str, kind_option: &str, name: &str) -> PathBuf {
     let mut cargo = Command::new(env!("CARGO"));
-    cargo.args(["build", "--profile", "bench", "--message-format=json"]).args(target);
+    cargo.args(["build", "--profile", "bench", "--message-format=json"]);
+    cargo.args(["--package", package, kind_option, name]);
     let output = cargo.stderr(Stdio::inherit()).output().unwrap();
     assert!(output.status.success());
     let messages = String::from_utf8(output.stdout).unwrap();
     let executable = |line: &str| {
         let message: serde_json::Value = serde_json::from_str(line).unwrap();
-        message["executable"].as_str().map(PathBuf::from)
+        // For a benchmark, Cargo also builds the package's binaries.
+        let path = message["executable"].as_str().filter(|_| message["target"]["name"] == name);
+        path.map(PathBuf::from)
     };
-    messages.lines().filter_map(executable).next_back().unwrap()
+    messages.lines().find_map(executable).unwrap()
 }
 
 fn main() -> ExitCode {
@@ -164,8 +167,8 @@ fn main() -> ExitCode {
     let baseline_path = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/instructions.json");
     let baseline: BTreeMap<String, u64> =
         serde_json::from_slice(&fs::read(&baseline_path).unwrap_or(b"{}".to_vec())).unwrap();
-    let node = cargo_build(&["--package", "maelstrom-kafka"]);
-    let broker = cargo_build(&["--package", "straum-load", "--example", "repeat_request"]);
+    let node = cargo_build("maelstrom-kafka", "--bin", "maelstrom-kafka");
+    let broker = cargo_build("straum-load", "--bench", "repeat_request");
     let dir = tempfile::tempdir().unwrap();
     let node_counts = NODE_CASES.iter().map(|case| {
         let measure = |count| case.count_instructions(&node, dir.path(), count);
