@@ -32,13 +32,15 @@ pub(crate) fn snapshot_directory(path: &Path) -> Vec<PathSnapshot> {
 pub(crate) struct SmallDisk(TempDir);
 
 impl SmallDisk {
-    /// Mounts the tmpfs. Returns `None` if mounting is not permitted.
-    pub(crate) fn mount(size_mib: u32) -> Option<Self> {
+    /// Mounts the tmpfs, which needs root.
+    pub(crate) fn mount(size_mib: u32) -> Self {
         let dir = TempDir::new().unwrap();
         let size = format!("size={size_mib}m");
         let mut mount = Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", &size, "straum-test"]).arg(dir.path());
-        mount.status().is_ok_and(|status| status.success()).then(|| Self(dir))
+        let is_mounted = mount.status().is_ok_and(|status| status.success());
+        assert!(is_mounted, "this test needs permission to mount a tmpfs: run it as root");
+        Self(dir)
     }
 
     pub(crate) fn path(&self) -> &Path {

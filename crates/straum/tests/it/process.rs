@@ -418,11 +418,9 @@ async fn localhost_is_reachable_over_ipv4_and_ipv6() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, to mount a small disk"]
 async fn full_disk_fails_produce_retriably_and_serves_fetches() {
-    let Some(disk) = SmallDisk::mount(150) else {
-        println!("skipped: mounting is not permitted");
-        return;
-    };
+    let disk = SmallDisk::mount(150);
     let mut broker = spawn_broker(disk.path(), &[]);
     let mut client = broker.client().await;
     let large = batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(1_000_000))]);
@@ -443,11 +441,9 @@ async fn full_disk_fails_produce_retriably_and_serves_fetches() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, to mount a small disk"]
 async fn changed_option_does_not_prevent_start_on_full_disk() {
-    let Some(disk) = SmallDisk::mount(100) else {
-        println!("skipped: mounting is not permitted");
-        return;
-    };
+    let disk = SmallDisk::mount(100);
     let mut broker = spawn_broker(disk.path(), &[]);
     let mut client = broker.client().await;
     for size in [1_000_000, 100_000, 10_000, 1_000, 100, 1] {
@@ -465,11 +461,9 @@ async fn changed_option_does_not_prevent_start_on_full_disk() {
 
 /// Otherwise the only way to recover would be a larger disk.
 #[tokio::test]
+#[ignore = "needs root, to mount a small disk"]
 async fn deleting_topic_frees_space_on_full_disk() {
-    let Some(disk) = SmallDisk::mount(300) else {
-        println!("skipped: mounting is not permitted");
-        return;
-    };
+    let disk = SmallDisk::mount(300);
     let mut broker = spawn_broker(disk.path(), &[]);
     let mut client = broker.client().await;
     for size in [1_000_000, 100_000, 10_000, 1_000, 100, 1] {

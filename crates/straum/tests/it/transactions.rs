@@ -619,11 +619,9 @@ async fn transaction_version_feature_is_advertised_compatibly() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, to mount a small disk"]
 async fn end_txn_on_full_disk_is_retriable() {
-    let Some(disk) = SmallDisk::mount(150) else {
-        println!("skipped: no permission to mount a file system");
-        return;
-    };
+    let disk = SmallDisk::mount(150);
     let (server, exit) = open_broker(disk.path(), 32 * 1024 * 1024);
     let mut client = Client::new(&server);
     client.create_topic("t", 1, &[]).await;

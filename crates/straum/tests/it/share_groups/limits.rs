@@ -541,11 +541,9 @@ async fn released_records_do_not_pile_up_beyond_the_budget() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, to mount a small disk"]
 async fn full_disk_fails_acquisitions_and_acknowledgements_and_loses_nothing() {
-    let Some(disk) = SmallDisk::mount(150) else {
-        println!("skipped: mounting is not permitted");
-        return;
-    };
+    let disk = SmallDisk::mount(150);
     let (server, exit) = open_broker(disk.path(), 32 << 20);
     let mut queue = Queue::create(&[Arc::clone(&server)], 1).await;
     let mut a = queue.consumer(0, "a").await;
