@@ -158,7 +158,8 @@ fn cluster_describes_itself_as_kafka_does() {
 
         let elected =
             client.call(&elect_leaders_request(&[0, 1]), 2).await.replica_election_results;
-        let errors: Vec<_> = elected[0].partition_result.iter().map(|it| it.error_code).collect();
+        let errors: Vec<_> =
+            elected[0].partition_result.iter().map(|partition| partition.error_code).collect();
         assert_eq!(errors, [ElectionNotNeeded.code(), UnknownTopicOrPartition.code()]);
 
         let ids = client.live_brokers().await;
@@ -193,7 +194,8 @@ fn every_listed_config_resource_can_be_described() {
         let own_id = client.live_brokers().await[0].to_string();
         let listed = client.call(&ListConfigResourcesRequest::default(), 1).await.config_resources;
         let mut types = Vec::new();
-        for resource in listed.iter().filter(|it| ["t", "g", &own_id].contains(&&*it.resource_name))
+        for resource in
+            listed.iter().filter(|resource| ["t", "g", &own_id].contains(&&*resource.resource_name))
         {
             let mut request =
                 describe_configs_request(ConfigResource::Topic(&resource.resource_name));
@@ -289,7 +291,12 @@ fn administrator_aborts_a_whole_transaction() {
             let written = admin.call(&request, 1).await;
             assert_eq!(written.markers[0].topics[0].partitions[0].error_code, error_code);
             let fetched = admin.call(&fetch_request("t", &[0, 1], 0), 12).await.responses.remove(0);
-            assert!(fetched.partitions.iter().all(|it| it.last_stable_offset == stable_offset));
+            assert!(
+                fetched
+                    .partitions
+                    .iter()
+                    .all(|partition| partition.last_stable_offset == stable_offset)
+            );
         }
         assert_ne!(client.call(&end_txn_request("a", producer, true), 5).await.error_code, 0);
     });

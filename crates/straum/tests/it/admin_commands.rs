@@ -117,11 +117,14 @@ async fn stuck_consumer_is_found_and_reset() {
             cluster.run(&format!("straum group reset-offsets {group} --topic t --to -1 --yes"));
         }
         let listed = cluster.json("group list");
-        let lags =
-            listed.as_array().unwrap().iter().map(|it| (it["group"].clone(), it["lag"].clone()));
+        let lags = listed
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|group| (group["group"].clone(), group["lag"].clone()));
         assert!(lags.eq(groups.iter().map(|group| (json!(group), json!(8)))), "{listed}");
         let topic = cluster.json("topic describe t");
-        let is_stored = |it: &Value| it["size_bytes"].as_i64() > Some(0);
+        let is_stored = |partition: &Value| partition["size_bytes"].as_i64() > Some(0);
         assert!(topic["partitions"].as_array().unwrap().iter().all(is_stored), "{topic}");
 
         // A member that gets its partitions, and never commits.
@@ -426,7 +429,7 @@ fn members_of_a_group_share_the_partitions_without_gaps_or_duplicates() {
             .as_array()
             .unwrap()
             .iter()
-            .filter_map(|it| it["member_id"].as_str().map(str::to_owned))
+            .filter_map(|partition| partition["member_id"].as_str().map(str::to_owned))
             .collect()
     };
     while owners().len() < 2 {}
@@ -494,7 +497,7 @@ fn revoking_a_permission_keeps_denials_and_listing_shows_what_applies() {
     ));
     let listed = cluster.json("acl list --topic y");
     let listed =
-        listed.as_array().unwrap().iter().map(|it| [&it["resource_name"], &it["permission"]]);
+        listed.as_array().unwrap().iter().map(|acl| [&acl["resource_name"], &acl["permission"]]);
     assert_eq!(listed.collect::<Vec<_>>(), [["*", "ALLOW"], ["y", "DENY"]]);
 }
 

@@ -567,7 +567,8 @@ fn compatibility_page_lists_supported_api_versions() {
 fn compatibility_page_explains_unserved_apis() {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/kafka-compatibility.md");
     let page = std::fs::read_to_string(page).unwrap();
-    let section = page.split("\n## ").find(|it| it.starts_with("Unsupported APIs")).unwrap();
+    let section =
+        page.split("\n## ").find(|section| section.starts_with("Unsupported APIs")).unwrap();
     let table: String = section.lines().filter(|line| line.starts_with('|')).collect();
     for key in ApiKey::iter() {
         let newest = APIS.iter().find(|api| api.key == key).map(|api| *api.versions.end());

@@ -274,7 +274,7 @@ async fn scram_credential_apis_match_kafka_error_codes() {
         assert_eq!(admin.alter_credentials(&request).await, [expected]);
     }
     let mut large =
-        alter_credentials_request(&[], &["1", "2", "3", "4", "5"].map(|it| (it, 1, 4_096)));
+        alter_credentials_request(&[], &["1", "2", "3", "4", "5"].map(|user| (user, 1, 4_096)));
     large.upsertions.iter_mut().for_each(|user| user.salt = vec![0; 900_000].into());
     assert_eq!(admin.alter_credentials(&large).await, [10; 5]);
 

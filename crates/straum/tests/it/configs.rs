@@ -189,7 +189,10 @@ async fn out_of_range_timestamp_is_rejected_and_error_names_both_times() {
         };
         assert_eq!(produced.error_code, ResponseError::InvalidTimestamp.code(), "{topic} {time}");
         let [.., error, last] = &produced.record_errors[..] else { panic!("{produced:?}") };
-        assert!(produced.record_errors.iter().map(|it| it.batch_index).eq(1..=11), "{produced:?}");
+        assert!(
+            produced.record_errors.iter().map(|error| error.batch_index).eq(1..=11),
+            "{produced:?}"
+        );
         assert_eq!(last.batch_index_error_message, None, "the response must stay small");
         let message = error.batch_index_error_message.as_deref().unwrap();
         assert!(message.contains(&time.to_string()) && message.contains(config), "{message}");

@@ -34,7 +34,7 @@ fn listed(response: &FetchResponse) -> Vec<(&str, i32, bool)> {
     assert_eq!(response.error_code, 0);
     let topics = response.responses.iter().flat_map(|topic| {
         topic.partitions.iter().map(|partition| {
-            let has_records = partition.records.as_ref().is_some_and(|it| !it.is_empty());
+            let has_records = partition.records.as_ref().is_some_and(|records| !records.is_empty());
             (topic.topic.as_str(), partition.partition_index, has_records)
         })
     });
@@ -238,7 +238,7 @@ fn topics_are_found_by_id() {
         request.topic_data[0].topic_id = id;
         let produced = client.call(&request, 13).await.responses;
         let produced =
-            produced.iter().map(|it| (it.topic_id, it.partition_responses[0].error_code));
+            produced.iter().map(|topic| (topic.topic_id, topic.partition_responses[0].error_code));
         assert_eq!(produced.collect::<Vec<_>>(), [(id, 0), (unknown, UnknownTopicId.code())]);
 
         let mut request = fetch_request("", &[0], 0);
@@ -253,8 +253,10 @@ fn topics_are_found_by_id() {
             let request =
                 MetadataRequest::default().with_topics(Some(vec![topic(id), topic(unknown)]));
             let topics = client.call(&request, 13).await.topics;
-            let topics: Vec<_> =
-                topics.into_iter().map(|it| (it.name, it.topic_id, it.error_code)).collect();
+            let topics: Vec<_> = topics
+                .into_iter()
+                .map(|topic| (topic.name, topic.topic_id, topic.error_code))
+                .collect();
             assert_eq!(
                 topics,
                 [(Some(topic_name("t")), id, 0), (None, unknown, UnknownTopicId.code())]

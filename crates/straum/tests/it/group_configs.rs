@@ -206,7 +206,10 @@ async fn null_values_and_duplicates_are_rejected() {
     requests.extend([same_key, same_resource]);
     for request in requests {
         let responses = client.call(&request, 1).await.responses;
-        assert!(responses.iter().all(|it| it.error_code == InvalidRequest.code()), "{request:?}");
+        assert!(
+            responses.iter().all(|response| response.error_code == InvalidRequest.code()),
+            "{request:?}"
+        );
     }
     for configs in [&[(name, None)][..], &[(name, Some("delete")); 2]] {
         assert_eq!(client.replace_configs(topic, configs).await, InvalidRequest.code());

@@ -181,7 +181,7 @@ async fn offsets_of_many_partitions_are_committed_and_deleted_in_several_jobs() 
 
     let long_id = commit.clone().with_group_id(group_id(&"g".repeat(30_000)));
     let rejected = client.call(&long_id, 9).await.topics.remove(1).partitions;
-    assert!(rejected.iter().all(|it| it.error_code == code(InvalidCommitOffsetSize)));
+    assert!(rejected.iter().all(|partition| partition.error_code == code(InvalidCommitOffsetSize)));
 
     // The first slice deletes the last offset, and with it the group.
     let one = commit.with_group_id(group_id("one")).with_topics(vec![topic("t", 1)]);

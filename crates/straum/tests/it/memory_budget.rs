@@ -639,7 +639,10 @@ async fn large_requests_are_complete_and_in_order() {
             OffsetFetchRequest::default().with_group_id(group_id("g")).with_topics(topics);
         let fetched = client.call(&request, 7).await;
         let [topic] = &fetched.topics[..] else { panic!("the topic is not listed once") };
-        assert_eq!(topic.partitions.iter().filter(|it| it.committed_offset == 7).count(), 2_500);
+        assert_eq!(
+            topic.partitions.iter().filter(|partition| partition.committed_offset == 7).count(),
+            2_500
+        );
     }
 
     for group in 0..40 {

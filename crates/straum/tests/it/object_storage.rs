@@ -207,7 +207,10 @@ fn object_age_uses_store_clock_not_local_clock() {
         assert_eq!(store.put(location, vec![7].into()).await, PutResponse::Created);
         assert_eq!(store.list_older_than(HOUR, |_| false).await.unwrap(), []);
         assert_eq!(store.list_older_than(Duration::ZERO, |_| false).await.unwrap(), [location]);
-        assert_eq!(store.list_older_than(Duration::ZERO, |it| it == location).await.unwrap(), []);
+        assert_eq!(
+            store.list_older_than(Duration::ZERO, |listed| listed == location).await.unwrap(),
+            []
+        );
     });
 }
 

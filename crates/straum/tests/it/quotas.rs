@@ -46,8 +46,9 @@ async fn describe(
     let request = DescribeClientQuotasRequest::default().with_strict(is_strict);
     let request = request.with_components(filter.iter().map(component).collect());
     let response = client.call(&request, 1).await;
-    let values = response.entries.ok_or(response.error_code)?.into_iter().flat_map(|it| it.values);
-    let rates = values.filter(|value| &*value.key == PRODUCER).map(|it| it.value.to_string());
+    let values =
+        response.entries.ok_or(response.error_code)?.into_iter().flat_map(|entry| entry.values);
+    let rates = values.filter(|value| &*value.key == PRODUCER).map(|value| value.value.to_string());
     Ok(Vec::from_iter(rates.collect::<BTreeSet<_>>()).join(" "))
 }
 
@@ -288,7 +289,9 @@ fn consumers_share_their_quota_fairly_and_are_muted_if_they_ignore_the_throttle_
                     let throttle_ms = u64::try_from(fetched.throttle_time_ms).unwrap();
                     muted_until = sent_at + Duration::from_millis(throttle_ms.saturating_sub(1));
                     let partitions = fetched.responses.iter().flat_map(|topic| &topic.partitions);
-                    bytes += partitions.map(|it| it.records.as_ref().unwrap().len()).sum::<usize>();
+                    bytes += partitions
+                        .map(|partition| partition.records.as_ref().unwrap().len())
+                        .sum::<usize>();
                     sleep(Duration::from_millis(latency_ms)).await;
                 }
             };

@@ -218,7 +218,8 @@ async fn every_kind_of_register_is_in_the_current_fixture_and_in_the_specificati
     let specification = include_str!("../../../../docs/internals/formats.md");
     for name in names {
         assert!(specification.contains(&format!("`{name}")), "formats.md lacks {name}");
-        let has_prefix = name.ends_with('/') && stored.iter().any(|it| it.starts_with(name));
+        let has_prefix =
+            name.ends_with('/') && stored.iter().any(|register| register.starts_with(name));
         // A continuation needs a member of over 1 MiB. A unit test pins its name instead.
         let is_frozen = has_prefix || stored.contains(&name) || name == CONTINUATION_PREFIX;
         assert!(is_frozen, "the fixture lacks {name}; {advice}");

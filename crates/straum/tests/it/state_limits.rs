@@ -192,8 +192,10 @@ async fn fill_with_offsets(server: &ServerState) -> Vec<String> {
     let mut groups = Vec::new();
     for step in [100, 10, 1] {
         loop {
-            let next: Vec<_> = (groups.len()..).take(step).map(|it| it.to_string()).collect();
-            if propose_as(server, 1, next.iter().map(|it| commit_command(it))).await.is_err() {
+            let next: Vec<_> =
+                (groups.len()..).take(step).map(|number| number.to_string()).collect();
+            if propose_as(server, 1, next.iter().map(|group| commit_command(group))).await.is_err()
+            {
                 break;
             }
             groups.extend(next);
@@ -393,7 +395,10 @@ async fn repeated_offset_commit_is_written_only_to_refresh_it_or_to_replace_a_st
     let stored = async |server: &Arc<ServerState>| {
         let log = partition_log_name(server, "t");
         let read = server.broker.read(move |broker| {
-            broker.engine().committed_offset("g", &log).map(|it| (it.offset, it.time_ms))
+            broker
+                .engine()
+                .committed_offset("g", &log)
+                .map(|commit| (commit.offset, commit.time_ms))
         });
         read.await.unwrap().unwrap()
     };
@@ -424,7 +429,11 @@ fn repeated_offset_commit_in_a_cluster_is_linearizable() {
     };
     let stored = |simulation: &mut Simulation| {
         simulation.read_broker_state(1, |broker| {
-            broker.engine().committed_offset("g", "k").map(|it| (it.offset, it.time_ms)).unwrap()
+            broker
+                .engine()
+                .committed_offset("g", "k")
+                .map(|commit| (commit.offset, commit.time_ms))
+                .unwrap()
         })
     };
     let retention = set_register(BROKER_CONFIGS, br#"{"offsets.retention.minutes":"10080"}"#);
@@ -485,8 +494,9 @@ fn repeated_offset_commits_do_not_pile_up_behind_a_read_barrier() {
         simulation.advance(Duration::from_secs(1));
         let commits = (0..count).map(|_| broker.propose(commit().into()));
         simulation.wait_for(futures_util::future::try_join_all(commits)).unwrap();
-        simulation
-            .read_broker_state(1, |it| it.engine().committed_offset("g", "k").unwrap().time_ms)
+        simulation.read_broker_state(1, |broker| {
+            broker.engine().committed_offset("g", "k").unwrap().time_ms
+        })
     });
     assert_eq!([few > first, many > few, few_again > many], [false, true, false]);
 }

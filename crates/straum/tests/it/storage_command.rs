@@ -127,7 +127,7 @@ impl Broker {
         loop {
             let response = self.client.call(&request, 1).await;
             if !ResponseError::try_from_code(response.error_code)
-                .is_some_and(|it| it.is_retriable())
+                .is_some_and(|error| error.is_retriable())
             {
                 return response;
             }

@@ -260,7 +260,8 @@ async fn listeners_apply_their_client_auth_and_the_principal_mapping() {
     let [required, requested, none, sasl] = [(); 4].map(|()| free_port());
     let mut command = serve_command();
     command.current_dir(dir.path());
-    command.args([required, requested, none].map(|it| format!("--listen=SSL://localhost:{it}")));
+    command
+        .args([required, requested, none].map(|port| format!("--listen=SSL://localhost:{port}")));
     command.arg(format!("--listen=SASL_SSL://localhost:{sasl}"));
     command.arg(format!("--ssl-client-auth={requested}=requested"));
     command.arg(format!("--ssl-client-auth={none}=none"));

@@ -612,7 +612,7 @@ async fn transaction_version_feature_is_advertised_compatibly() {
         );
         let supported = &response.supported_features;
         assert!(
-            supported.iter().all(|it| it.min_version > 0),
+            supported.iter().all(|feature| feature.min_version > 0),
             "Java 3.3 to 3.7 would not connect (KAFKA-17492)"
         );
     }

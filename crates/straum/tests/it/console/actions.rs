@@ -19,8 +19,8 @@ async fn topic_is_created_configured_grown_emptied_and_deleted() {
         let configs = tab.call("topic", topic.clone()).await["configs"].take();
         let mut configs = configs.as_array().unwrap().iter();
         configs
-            .find(|it| it["name"] == "retention.ms" && it["source"] == "topic")
-            .map(|it| it["value"].clone())
+            .find(|config| config["name"] == "retention.ms" && config["source"] == "topic")
+            .map(|config| config["value"].clone())
     };
     let create = json!({ "topic": "t", "partitions": 2, "configs": [["retention.ms", "1000000"]] });
     tab.call("create-topic", create.clone()).await;

@@ -70,8 +70,12 @@ async fn any_broker_shows_the_sizes_groups_and_traffic_of_all() {
         let topic = poll(&tab, "topic", json!({ "topic": "t" }), is_known).await;
         assert_eq!(topic["offsets"], PARTITIONS);
         let partitions = topic["partitions"].as_array().unwrap();
-        assert!(partitions.iter().all(|it| it["bytes"].as_u64() > Some(0)), "{topic}");
-        let leaders: HashSet<_> = partitions.iter().map(|it| it["leader"].as_i64()).collect();
+        assert!(
+            partitions.iter().all(|partition| partition["bytes"].as_u64() > Some(0)),
+            "{topic}"
+        );
+        let leaders: HashSet<_> =
+            partitions.iter().map(|partition| partition["leader"].as_i64()).collect();
         assert_eq!(leaders.len(), 3);
 
         for group in 0..8 {
@@ -104,7 +108,8 @@ async fn what_an_unresponsive_broker_owns_is_unknown_and_the_rest_works() {
         let reason = format!("127.0.0.1:{} does not respond", b.port);
         assert!(topic["unknowns"].to_string().contains(&reason), "{topic}");
         let partitions = topic["partitions"].as_array().unwrap();
-        let ends: HashSet<_> = partitions.iter().map(|it| it["end"].as_i64()).collect();
+        let ends: HashSet<_> =
+            partitions.iter().map(|partition| partition["end"].as_i64()).collect();
         assert_eq!(ends, [Some(1), None].into());
         let found = tab.call("search", json!({ "topic": "t", "from": "earliest" })).await;
         assert!(found["total"].as_i64() > Some(0) && found["unknowns"] != json!([]), "{found}");

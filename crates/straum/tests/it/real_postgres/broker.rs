@@ -276,16 +276,17 @@ impl Broker {
 
     pub(super) async fn commit_offset(&self, offset: i64) {
         let request = offset_commit_request("g", offset);
-        self.coordinate(GROUP, (&request, 8), |it| {
-            (it.topics[0].partitions[0].error_code == 0).then_some(())
+        self.coordinate(GROUP, (&request, 8), |response| {
+            (response.topics[0].partitions[0].error_code == 0).then_some(())
         })
         .await;
     }
 
     pub(super) async fn committed_offset(&self) -> i64 {
-        self.coordinate(GROUP, (&offset_fetch_request(), 7), |it| {
-            let partition = it.topics.first()?.partitions.first()?;
-            (it.error_code == 0 && partition.error_code == 0).then_some(partition.committed_offset)
+        self.coordinate(GROUP, (&offset_fetch_request(), 7), |response| {
+            let partition = response.topics.first()?.partitions.first()?;
+            (response.error_code == 0 && partition.error_code == 0)
+                .then_some(partition.committed_offset)
         })
         .await
     }
@@ -294,15 +295,19 @@ impl Broker {
     pub(super) async fn join_group(&self) -> HeartbeatRequest {
         let join = join_group_request("g").with_session_timeout_ms(30_000);
         self.retry("a stable group", async || {
-            let joined =
-                self.coordinate(GROUP, (&join, 3), |it| (it.error_code == 0).then_some(it)).await;
+            let joined = self
+                .coordinate(GROUP, (&join, 3), |response| {
+                    (response.error_code == 0).then_some(response)
+                })
+                .await;
             let member = joined.member_id;
             let generation = joined.generation_id;
             let assignment = SyncGroupRequestAssignment::default().with_member_id(member.clone());
             let sync = SyncGroupRequest::default().with_group_id(group_id("g"));
             let sync = sync.with_member_id(member.clone()).with_generation_id(generation);
             let sync = sync.with_assignments(vec![assignment]);
-            let code = self.coordinate(GROUP, (&sync, 2), |it| Some(it.error_code)).await;
+            let code =
+                self.coordinate(GROUP, (&sync, 2), |response| Some(response.error_code)).await;
             let heartbeat = HeartbeatRequest::default().with_group_id(group_id("g"));
             (code == 0).then(|| heartbeat.with_member_id(member).with_generation_id(generation))
         })
@@ -311,9 +316,9 @@ impl Broker {
 
     /// Waits until a heartbeat succeeds. The group must not have rebalanced.
     pub(super) async fn heartbeat(&self, request: &HeartbeatRequest) {
-        self.coordinate(GROUP, (request, 2), |it| {
-            assert_retriable(it.error_code);
-            (it.error_code == 0).then_some(())
+        self.coordinate(GROUP, (request, 2), |response| {
+            assert_retriable(response.error_code);
+            (response.error_code == 0).then_some(())
         })
         .await;
     }

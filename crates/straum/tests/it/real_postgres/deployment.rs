@@ -198,8 +198,10 @@ fn copy_moves_a_running_cluster_between_any_two_modes() {
             };
             let arguments: Vec<_> = location.iter().map(String::as_str).collect();
             if let Some((from, _running)) = source.take() {
-                let from = from.iter().map(|it| it.replace("--journal", "--from-journal"));
-                let to = location.iter().map(|it| it.replace("--journal", "--to-journal"));
+                let from =
+                    from.iter().map(|argument| argument.replace("--journal", "--from-journal"));
+                let to =
+                    location.iter().map(|argument| argument.replace("--journal", "--to-journal"));
                 let both: Vec<_> = from.chain(to).collect();
                 let both = both.iter().map(String::as_str);
                 assert_succeeds(&["storage", "copy"].into_iter().chain(both).collect::<Vec<_>>());

@@ -59,10 +59,13 @@ pub(super) async fn ride_out(outage: Outage, edits: Edits) {
         }
         (Instant::now() >= end).then_some(())
     };
-    let producers = brokers.iter().cycle().take(4).map(|it| poll(async || produce(it).await));
+    let producers =
+        brokers.iter().cycle().take(4).map(|broker| poll(async || produce(broker).await));
     let heartbeats = poll(async || {
         for broker in &brokers {
-            assert_retriable(broker.call(&member, 2).await.map_or(0, |it| it.error_code));
+            assert_retriable(
+                broker.call(&member, 2).await.map_or(0, |response| response.error_code),
+            );
         }
         None::<()>
     });

@@ -69,7 +69,7 @@ fn copy_contents(from: &Path, to: &Path) {
 static TEMPLATE: LazyLock<PathBuf> = LazyLock::new(|| {
     let version = output(Command::new(program("postgres")).arg("--version"));
     let cache = Path::new(env!("CARGO_TARGET_TMPDIR"));
-    let template = cache.join(version.replace(|it: char| !it.is_alphanumeric(), "-"));
+    let template = cache.join(version.replace(|character: char| !character.is_alphanumeric(), "-"));
     if !template.exists() {
         fs::create_dir_all(cache).unwrap();
         let dir = TempDir::new().unwrap();
@@ -223,7 +223,8 @@ impl Server {
     pub(super) async fn wait_until(&self, condition: &str) {
         let url = self.admin_url();
         let query = format!("SELECT {condition}");
-        wait_for(condition, async || try_sql(&url, &query).await.is_ok_and(|it| it == "t")).await;
+        wait_for(condition, async || try_sql(&url, &query).await.is_ok_and(|value| value == "t"))
+            .await;
     }
 
     pub(super) async fn set(&self, name: &str, value: &str) {

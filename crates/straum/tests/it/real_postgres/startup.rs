@@ -16,7 +16,7 @@ const FINGERPRINT: &str = "
 
 async fn start_ten_at_once(server: &Server, location: &[&str]) {
     let brokers = join_all([(); 10].map(|()| Broker::start(location))).await;
-    let creators = brokers.iter().filter(|it| it.log().contains("created a new cluster"));
+    let creators = brokers.iter().filter(|broker| broker.log().contains("created a new cluster"));
     assert_eq!(creators.count(), 1);
     let id = brokers[0].metadata().await.cluster_id.unwrap();
     for (offset, broker) in (0..).zip(&brokers) {

@@ -24,8 +24,9 @@ const DISKLESS: &[(&str, &str)] = &[("diskless.enable", "true")];
 pub(super) async fn transact(broker: &Broker, topics: &[&str], value: &str, is_commit: bool) {
     let key = (1, "x");
     let init = init_producer_id_request("x");
-    let producer =
-        broker.coordinate(key, (&init, 5), |it| (it.error_code == 0).then_some(it)).await;
+    let producer = broker
+        .coordinate(key, (&init, 5), |response| (response.error_code == 0).then_some(response))
+        .await;
     let producer = ProducerIdAndEpoch::from(&producer);
     let records = transactional_batch(producer.at_sequence(0), &[(1, None, value)]);
     for topic in topics {
@@ -33,7 +34,7 @@ pub(super) async fn transact(broker: &Broker, topics: &[&str], value: &str, is_c
         broker.send(&request.with_transactional_id(Some(TransactionalId(str_bytes("x"))))).await;
     }
     let end = end_txn_request("x", producer, is_commit);
-    broker.coordinate(key, (&end, 5), |it| (it.error_code == 0).then_some(())).await;
+    broker.coordinate(key, (&end, 5), |response| (response.error_code == 0).then_some(())).await;
 }
 
 /// Uses records, transactions, a diskless topic `d` and a group on a new cluster of two brokers.
@@ -132,7 +133,8 @@ fn killed_or_paused_broker_leaves_metadata_and_its_group_moves() {
             brokers[0].wait_for_brokers(brokers.len()).await;
             let find = async || brokers[0].find_coordinator(GROUP).await;
             let port = brokers[0].retry("the coordinator", find).await;
-            let failed = brokers.remove(brokers.iter().position(|it| it.port() == port).unwrap());
+            let failed =
+                brokers.remove(brokers.iter().position(|broker| broker.port() == port).unwrap());
             failed.signal(signal);
 
             let survivor = &brokers[0];
@@ -143,9 +145,11 @@ fn killed_or_paused_broker_leaves_metadata_and_its_group_moves() {
             assert!(metadata.brokers.iter().any(|broker| broker.node_id == leader));
             // The failure detector's doing, and not that of the session timeout.
             let line = format!("evicting it host=\"127.0.0.1\" port={port}");
-            wait_for(&line, async || brokers.iter().any(|it| it.log().contains(&line))).await;
-            let has_moved =
-                async || survivor.find_coordinator(GROUP).await.filter(|it| *it != port);
+            wait_for(&line, async || brokers.iter().any(|broker| broker.log().contains(&line)))
+                .await;
+            let has_moved = async || {
+                survivor.find_coordinator(GROUP).await.filter(|other_port| *other_port != port)
+            };
             survivor.retry("a new coordinator", has_moved).await;
             survivor.heartbeat(&member).await;
             assert_eq!(survivor.committed_offset().await, 1);
@@ -208,8 +212,9 @@ fn lost_row_of_a_segment_costs_as_many_records_as_a_corrupt_one() {
 fn verify_reports_a_corrupt_row_that_only_brokers_need() {
     run(async {
         // After a trim, the first row is the last entry of the snapshot.
-        let [first, last] = ["min", "max"]
-            .map(|it| format!("position = (SELECT {it}(position) FROM straum.journal)"));
+        let [first, last] = ["min", "max"].map(|function| {
+            format!("position = (SELECT {function}(position) FROM straum.journal)")
+        });
         for (is_trimmed, change) in [
             (false, format!("DELETE FROM straum.journal WHERE {first}")),
             (true, format!("DELETE FROM straum.journal WHERE {first}")),

@@ -122,12 +122,16 @@ async fn check_configs(server: &ServerState, client: &mut Client) {
 
     let described = client.call(&DescribeClientQuotasRequest::default(), 1).await;
     let [quota] = &described.entries.unwrap()[..] else { panic!("expected one entity") };
-    let entity = quota.entity.iter().map(|it| (&*it.entity_type, it.entity_name.as_deref()));
+    let entity = quota
+        .entity
+        .iter()
+        .map(|component| (&*component.entity_type, component.entity_name.as_deref()));
     assert_eq!(
         entity.collect::<BTreeSet<_>>(),
         [("user", Some("bob")), ("client-id", None)].into()
     );
-    let mut rates: Vec<_> = quota.values.iter().map(|it| (&*it.key, Some(it.value))).collect();
+    let mut rates: Vec<_> =
+        quota.values.iter().map(|rate| (&*rate.key, Some(rate.value))).collect();
     rates.sort_unstable_by_key(|(key, _)| *key);
     assert_eq!(rates, QUOTAS);
 }
@@ -151,7 +155,7 @@ async fn check_security(server: &Arc<ServerState>, client: &mut Client) {
         let resource = pattern.resource_type;
         let kind = pattern.pattern_type;
         codes.extend(
-            pattern.acls.iter().map(|it| [resource, kind, it.operation, it.permission_type]),
+            pattern.acls.iter().map(|acl| [resource, kind, acl.operation, acl.permission_type]),
         );
     }
     assert_eq!(codes, acl_codes());

@@ -477,7 +477,10 @@ fn rejected_and_exhausted_records_get_one_dead_letter_each() {
         assert_ne!(header(&rejected, "message"), header(&exhausted, "message"));
         assert_eq!((rejected.headers.len(), exhausted.headers.len()), (6, 6));
         assert_eq!((rejected.key, rejected.value), (None, None));
-        assert_eq!([exhausted.key, exhausted.value], ["k", "v"].map(|it| Some(Bytes::from(it))));
+        assert_eq!(
+            [exhausted.key, exhausted.value],
+            ["k", "v"].map(|text| Some(Bytes::from(text)))
+        );
     });
 }
 
@@ -501,7 +504,8 @@ async fn dead_letters_copy_the_records_that_fit_from_a_batch_of_many_megabytes()
     let mut a = queue.consumer(0, "a").await;
     assert_eq!(a.poll().await, [(0, 1, 1)]);
     assert_eq!(a.acknowledge(&[(0, 1, REJECT)]).await, 0);
-    let values: Vec<_> = queue.dead_letters().await.into_iter().map(|it| it.value).collect();
+    let values: Vec<_> =
+        queue.dead_letters().await.into_iter().map(|record| record.value).collect();
     assert_eq!(values, [None, Some("small".into())]);
 }
 

@@ -212,7 +212,8 @@ async fn partition_that_cannot_be_started_fails_alone() {
     let topic = a.topic_id;
     let request = fetch_with_topic(&mut a, topic);
     let partitions = a.client.call(&request, 1).await.responses.remove(0).partitions;
-    let results = partitions.iter().map(|it| (it.error_code, it.acquired_records.len()));
+    let results =
+        partitions.iter().map(|partition| (partition.error_code, partition.acquired_records.len()));
     assert_eq!(results.collect::<Vec<_>>(), [(0, 1), (KafkaStorageError.code(), 0)]);
 }
 

@@ -158,7 +158,8 @@ fn topics_that_a_member_may_not_describe_are_not_assigned() {
         assert_eq!(admin.delete_acls(Operation::Describe).await, 1);
         let assignment =
             alice.share_heartbeat("g", "m", joined.member_epoch).await.assignment.unwrap();
-        let topics: Vec<_> = assignment.topic_partitions.iter().map(|it| it.topic_id).collect();
+        let topics: Vec<_> =
+            assignment.topic_partitions.iter().map(|topic| topic.topic_id).collect();
         assert_eq!(topics, [kept]);
     });
 }
@@ -208,7 +209,7 @@ async fn waiting_consumers_under_one_quota_take_turns() {
         }
     };
     let (responses, ()) = tokio::join!(join_all(polls), produce);
-    assert_eq!(responses.iter().filter(|it| !acquired(it).is_empty()).count(), 1);
+    assert_eq!(responses.iter().filter(|response| !acquired(response).is_empty()).count(), 1);
 }
 
 #[test]

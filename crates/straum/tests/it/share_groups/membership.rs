@@ -115,7 +115,8 @@ fn group_ids_are_one_namespace() {
         assert_eq!(joined.error_code, InconsistentGroupProtocol.code());
         let list = ListGroupsRequest::default().with_types_filter(vec![str_bytes("Share")]);
         let listed = client.call(&list, 5).await.groups;
-        let listed: Vec<_> = listed.iter().map(|it| (&**it.group_id, &*it.protocol_type)).collect();
+        let listed: Vec<_> =
+            listed.iter().map(|group| (&**group.group_id, &*group.protocol_type)).collect();
         assert_eq!(listed, [("g", "share")]);
     });
 }

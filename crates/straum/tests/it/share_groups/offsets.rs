@@ -21,7 +21,7 @@ fn offsets_are_reset_described_and_deleted() {
 
         let altered = client.alter_share_offsets("g", &[(0, 2), (1, 9), (2, -1), (7, 0)]).await;
         let codes: Vec<_> =
-            altered.responses[0].partitions.iter().map(|it| it.error_code).collect();
+            altered.responses[0].partitions.iter().map(|partition| partition.error_code).collect();
         assert_eq!(codes, [0, 0, InvalidRequest.code(), UnknownTopicOrPartition.code()]);
         // Past the end, Kafka's lag is negative. The last partition starts at `latest`.
         assert_eq!(

@@ -99,6 +99,9 @@ fn write_that_outlasts_an_outage_does_not_undo_a_deletion_of_acls() {
     simulation.set_store_read_only(1, false);
     simulation.advance(Duration::from_secs(20));
 
-    assert_eq!(simulation.read_broker_state(2, |it| it.engine().registers("acl/").count()), 0);
+    assert_eq!(
+        simulation.read_broker_state(2, |broker| broker.engine().registers("acl/").count()),
+        0
+    );
     assert_eq!(simulation.call(1, grant, 2).unwrap().results[0].error_code, 0);
 }

@@ -509,7 +509,8 @@ fn backlog_of_other_writes_does_not_starve_appends() {
     let server = scenario.simulation.server(1);
     let value = vec![0; 60_000];
     let names: Vec<_> = (0..10).map(|index| format!("test/{index}")).collect();
-    let write = || server.broker.propose(names.iter().map(|it| set_register(it, &value)).collect());
+    let write =
+        || server.broker.propose(names.iter().map(|name| set_register(name, &value)).collect());
     let backlog = futures_util::future::join_all((0..10).map(|_| write()));
     let backlog = scenario.simulation.runtime.spawn(backlog);
     assert_eq!(scenario.produce_mebibyte(), 0);

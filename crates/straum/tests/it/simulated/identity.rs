@@ -48,7 +48,11 @@ fn retention_synonyms(simulation: &mut Simulation, port: u16) -> Vec<(String, i8
         describe_configs_request(ConfigResource::Broker(&id)).with_include_synonyms(true);
     request.resources[0].configuration_keys = Some(vec![str_bytes("log.retention.ms")]);
     let config = simulation.call(port, request, 4).unwrap().results.remove(0).configs.remove(0);
-    config.synonyms.into_iter().map(|it| (it.value.unwrap().to_string(), it.source)).collect()
+    config
+        .synonyms
+        .into_iter()
+        .map(|synonym| (synonym.value.unwrap().to_string(), synonym.source))
+        .collect()
 }
 
 #[test]

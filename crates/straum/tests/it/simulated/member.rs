@@ -298,7 +298,7 @@ impl Member {
         let topics = vec![topic.with_partition_indexes(new)];
         let fetch = OffsetFetchRequest::default().with_group_id(group_id(&self.group));
         let fetch = fetch.with_topics(Some(topics));
-        let mut fetched = self.coordinator.call(&fetch, 7, |it| it.error_code).await;
+        let mut fetched = self.coordinator.call(&fetch, 7, |response| response.error_code).await;
         for partition in fetched.topics.remove(0).partitions {
             let generation = partition.metadata.unwrap_or_default();
             let committed = (generation.parse().unwrap_or(0), partition.committed_offset);

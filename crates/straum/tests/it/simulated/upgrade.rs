@@ -36,7 +36,7 @@ fn restart(simulation: &mut Simulation, load: &mut Load, port: u16, max: u16) {
     // It may agree before it has registered, and until then it does not hold the version back.
     simulation.advance_until(|simulation| {
         let metadata = |port| simulation.call(port, MetadataRequest::default(), 12).unwrap();
-        PORTS.map(metadata).iter().all(|it| it.brokers.len() == PORTS.len())
+        PORTS.map(metadata).iter().all(|response| response.brokers.len() == PORTS.len())
     });
 }
 
