@@ -7,7 +7,7 @@ use std::io::{self, Write};
 use flate2::{Compress, Compression, FlushCompress, Status};
 use lz4_flex::frame::FrameEncoder;
 
-use super::batch::rebuild_with_records;
+use super::batch::{codec_id, rebuild_with_records};
 use crate::convert::lossless_cast;
 
 /// The snappy-java stream header: a magic number, the version, and the minimum compatible version.
@@ -18,6 +18,9 @@ const SNAPPY_BLOCK_BYTES: usize = 32 * 1024;
 
 /// The base-2 logarithm of the gzip window size, in bytes: the default, and the maximum.
 const GZIP_WINDOW_BITS: u8 = 15;
+
+/// zlib's default compression level.
+const DEFAULT_GZIP_LEVEL: u32 = 6;
 
 /// The input that gzip compresses between two checks for cancellation, in bytes.
 const GZIP_STEP_BYTES: usize = 128 * 1024;
@@ -43,7 +46,8 @@ impl Codec {
     pub fn from_config(name: &str, gzip_level: &str) -> Option<Self> {
         Some(match name {
             "uncompressed" => Self::Uncompressed,
-            "gzip" => Self::Gzip(gzip_level.trim().parse().unwrap_or(6)), // -1 means the default level.
+            // -1, which does not parse as a level, selects the default.
+            "gzip" => Self::Gzip(gzip_level.trim().parse().unwrap_or(DEFAULT_GZIP_LEVEL)),
             "snappy" => Self::Snappy,
             "lz4" => Self::Lz4,
             "zstd" => Self::Zstd,
@@ -53,18 +57,24 @@ impl Codec {
 
     /// Returns the codec with this id at its default level, or `None` if the id is unknown.
     pub fn from_id(id: i16) -> Option<Self> {
-        let codecs = [Self::Uncompressed, Self::Gzip(6), Self::Snappy, Self::Lz4, Self::Zstd];
+        let codecs = [
+            Self::Uncompressed,
+            Self::Gzip(DEFAULT_GZIP_LEVEL),
+            Self::Snappy,
+            Self::Lz4,
+            Self::Zstd,
+        ];
         codecs.into_iter().find(|codec| codec.id() == id)
     }
 
     /// Returns the codec's id in the batch attributes.
     pub fn id(self) -> i16 {
         match self {
-            Self::Uncompressed => 0,
-            Self::Gzip(_) => 1,
-            Self::Snappy => 2,
-            Self::Lz4 => 3,
-            Self::Zstd => 4,
+            Self::Uncompressed => codec_id::NONE,
+            Self::Gzip(_) => codec_id::GZIP,
+            Self::Snappy => codec_id::SNAPPY,
+            Self::Lz4 => codec_id::LZ4,
+            Self::Zstd => codec_id::ZSTD,
         }
     }
 
@@ -77,11 +87,11 @@ impl Codec {
         self.recompress_unless(batch, records, || false)
     }
 
-    /// Like [`recompress`](Self::recompress), but gzip, which can take seconds for each megabyte, stops
-    /// once `is_canceled` returns true.
+    /// Like [`recompress`](Self::recompress), but gzip, which can take seconds for each megabyte,
+    /// stops once `is_canceled` returns true.
     ///
     /// # Errors
-    /// Also fails if it has stopped.
+    /// Also fails if the work was canceled.
     pub fn recompress_unless(
         self,
         batch: &[u8],
@@ -119,6 +129,7 @@ fn compress_gzip(
         encoder.set_level(level)?;
         let mut compressed = Vec::new();
         while !is_canceled() {
+            // `compress_vec` writes only to spare capacity. Any positive amount makes progress.
             compressed.reserve(64 + records.len() / 8);
             let rest = &records[lossless_cast(encoder.total_in())..];
             let (input, flush) = rest

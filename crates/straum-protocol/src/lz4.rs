@@ -3,6 +3,8 @@
 //! The frame decoder of `lz4_flex` also accepts what Java's consumer rejects: legacy and truncated
 //! frames, dependent blocks, and blocks that break the rules for their end. It also allocates the
 //! block size that a frame declares, which can be 4 MiB for a tiny batch.
+//!
+//! The formats of frames and blocks are specified in <https://github.com/lz4/lz4/tree/dev/doc>.
 
 use twox_hash::XxHash32;
 
@@ -14,8 +16,21 @@ const HAS_BLOCK_CHECKSUMS: u8 = 0x10;
 const HAS_CONTENT_SIZE: u8 = 0x08;
 const HAS_CONTENT_CHECKSUM: u8 = 0x04;
 
+/// The size of a frame descriptor without the optional content size: the flags and the block size.
+const BASE_DESCRIPTOR_BYTES: usize = 2;
+
 /// The bit in a block's size that marks it as uncompressed.
 const UNCOMPRESSED_BIT: u32 = 1 << 31;
+
+/// A sequence starts with a token, whose high half is the number of literals, and whose low half is
+/// the length of the match. A half with this value is continued in further bytes.
+const MAX_TOKEN_LENGTH: u8 = 0x0F;
+
+/// The size of a match's offset, in bytes.
+const MATCH_OFFSET_BYTES: usize = 2;
+
+/// The length of the shortest match, in bytes. Lengths are encoded relative to it.
+const MIN_MATCH_BYTES: usize = 4;
 
 /// The minimum number of literals after a block's last match.
 const MIN_LAST_LITERALS: usize = 5;
@@ -28,8 +43,10 @@ const MIN_MATCH_MARGIN_BYTES: usize = 12;
 pub(super) fn decompress(frame: &[u8], mut fits: impl FnMut(usize) -> bool) -> Option<Vec<u8>> {
     let mut rest = frame.strip_prefix(MAGIC)?;
     let [flags, block_size] = *rest.first_chunk()?;
-    let descriptor = rest.split_off(..if flags & HAS_CONTENT_SIZE == 0 { 2 } else { 10 })?;
-    require(*rest.split_off_first()? == XxHash32::oneshot(0, descriptor).to_le_bytes()[1])?;
+    let content_size_bytes = if flags & HAS_CONTENT_SIZE == 0 { 0 } else { size_of::<u64>() };
+    let descriptor = rest.split_off(..BASE_DESCRIPTOR_BYTES + content_size_bytes)?;
+    let descriptor_checksum = *rest.split_off_first()?;
+    require(descriptor_checksum == XxHash32::oneshot(0, descriptor).to_le_bytes()[1])?;
     let optional_flags = HAS_BLOCK_CHECKSUMS | HAS_CONTENT_SIZE | HAS_CONTENT_CHECKSUM;
     require(flags & !optional_flags == REQUIRED_FLAGS)?;
     let max_block_bytes = match block_size {
@@ -39,7 +56,9 @@ pub(super) fn decompress(frame: &[u8], mut fits: impl FnMut(usize) -> bool) -> O
         0x70 => 4 << 20,
         _ => return None,
     };
+
     let mut body = Vec::new();
+    // A size of 0 marks the end of the blocks.
     while let size @ 1.. = read_u32(&mut rest)? {
         let block = rest.split_off(..(size & !UNCOMPRESSED_BIT) as usize)?;
         require((1..=max_block_bytes).contains(&block.len()))?; // Java stops at an empty block.
@@ -57,10 +76,12 @@ pub(super) fn decompress(frame: &[u8], mut fits: impl FnMut(usize) -> bool) -> O
             body.extend_from_slice(block);
         }
     }
+
     if flags & HAS_CONTENT_CHECKSUM != 0 {
         require(read_u32(&mut rest)? == XxHash32::oneshot(0, &body))?;
     }
-    let content_size = descriptor[2..].first_chunk().copied().map(u64::from_le_bytes);
+    let content_size =
+        descriptor[BASE_DESCRIPTOR_BYTES..].first_chunk().copied().map(u64::from_le_bytes);
     require(rest.is_empty() && content_size.is_none_or(|size| size == body.len() as u64))?;
     Some(body)
 }
@@ -84,8 +105,8 @@ fn decompressed_size(block: &[u8], max_bytes: usize) -> Option<usize> {
             return (has_valid_end && size <= max_bytes).then_some(size);
         }
         last_match_start = Some(size);
-        position += 2; // The match's offset.
-        size += 4 + read_length(token & 0x0F, block, &mut position)?;
+        position += MATCH_OFFSET_BYTES;
+        size += MIN_MATCH_BYTES + read_length(token & MAX_TOKEN_LENGTH, block, &mut position)?;
     }
 }
 
@@ -93,7 +114,7 @@ fn decompressed_size(block: &[u8], max_bytes: usize) -> Option<usize> {
 #[inline]
 fn read_length(in_token: u8, block: &[u8], position: &mut usize) -> Option<usize> {
     let mut length = usize::from(in_token);
-    let mut continues = in_token == 0x0F;
+    let mut continues = in_token == MAX_TOKEN_LENGTH;
     while continues {
         let byte = *block.get(*position)?;
         *position += 1;

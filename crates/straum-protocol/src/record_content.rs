@@ -1,6 +1,6 @@
 //! The content of a record: its key, value and headers.
 
-use super::records::{put_varint, read_nullable_bytes, read_varint};
+use super::records::{NULL_LENGTH, put_varint, read_nullable_bytes, read_varint};
 use crate::convert::lossless_cast;
 
 /// A record header: a name and a nullable value.
@@ -30,10 +30,9 @@ impl<'a> Iterator for RecordHeaders<'a> {
     /// Returns the next header, or `None` at the end or at a malformed header.
     fn next(&mut self) -> Option<Self::Item> {
         self.remaining = self.remaining.checked_sub(1).filter(|remaining| *remaining >= 0)?;
-        Some((
-            read_nullable_bytes(&mut self.rest).ok()??,
-            read_nullable_bytes(&mut self.rest).ok()?,
-        ))
+        let name = read_nullable_bytes(&mut self.rest).ok()??; // A null name is malformed.
+        let value = read_nullable_bytes(&mut self.rest).ok()?;
+        Some((name, value))
     }
 }
 
@@ -65,7 +64,7 @@ pub fn encode_content(
 }
 
 fn put_nullable_bytes(bytes: Option<&[u8]>, out: &mut Vec<u8>) {
-    put_varint(bytes.map_or(-1, |bytes| length_to_i64(bytes.len())), out);
+    put_varint(bytes.map_or(NULL_LENGTH, |bytes| length_to_i64(bytes.len())), out);
     out.extend_from_slice(bytes.unwrap_or_default());
 }
 

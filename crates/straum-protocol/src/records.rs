@@ -1,5 +1,19 @@
 //! Parses and encodes the individual records of a batch. Never modifies a batch.
 //!
+//! The layout is that of "Record" under "Message Format" in Kafka's documentation
+//! (<https://kafka.apache.org/documentation/#record>). Varints are zigzag-encoded, as in Protobuf.
+//!
+//! ```text
+//! length          varint   The size of all other fields.
+//! attributes      int8     Unused.
+//! timestampDelta  varint
+//! offsetDelta     varint
+//! key             bytes    ┐ The content. "Bytes" are a varint length, or -1 for null, and then
+//! value           bytes    │ that many bytes.
+//! headersCount    varint   │
+//! headers                  ┘ A name and a value each, both as bytes.
+//! ```
+//!
 //! A batch that one client cannot read blocks that client's consumers forever, so parsing and
 //! decompression are as strict as the strictest client. `tests/clients/java-reader` fuzzes them.
 
@@ -15,7 +29,7 @@ use std::sync::{Arc, Weak};
 use flate2::bufread::GzDecoder;
 use zstd::zstd_safe::{self, DCtx};
 
-use super::batch::{BatchHeader, HEADER_BYTES};
+use super::batch::{BatchHeader, HEADER_BYTES, NO_TIMESTAMP, codec_id};
 use super::lz4;
 use crate::convert::lossless_cast;
 
@@ -41,12 +55,20 @@ const SNAPPY_HEADER_BYTES: usize = SNAPPY_MAGIC.len() + 8;
 /// The maximum length of the file name or comment in a gzip header that Go reads, in bytes.
 const MAX_GZIP_TEXT_BYTES: usize = 511;
 
+/// The length of a null key, value or header value.
+pub(super) const NULL_LENGTH: i64 = -1;
+
+/// Set in each byte of a varint but the last. The other bits hold the value, lowest first.
+pub(super) const VARINT_CONTINUES: u8 = 0x80;
+pub(super) const VARINT_VALUE_MASK: u8 = !VARINT_CONTINUES;
+pub(super) const VARINT_VALUE_BITS: usize = 7;
+
 /// The parts of a record that the broker needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record<'a> {
     /// The offset relative to the batch's base offset.
     pub offset_delta: u32,
-    /// The timestamp in Unix milliseconds; -1 if the record has none.
+    /// The timestamp in Unix milliseconds, or [`NO_TIMESTAMP`].
     pub time_ms: i64,
     /// The key; `None` if null.
     pub key: Option<&'a [u8]>,
@@ -64,7 +86,7 @@ pub fn decompress<'a>(header: &BatchHeader, batch: &'a [u8]) -> io::Result<Cow<'
     Decompressor::new(MAX_DECOMPRESSED_BYTES).decompress(header, batch)
 }
 
-/// Decompresses batches up to a size limit, and remembers whether that was too low.
+/// Decompresses batches up to a size limit, and remembers whether a batch exceeded the limit.
 #[derive(Debug)]
 pub struct Decompressor {
     max_bytes: usize,
@@ -73,6 +95,7 @@ pub struct Decompressor {
     /// The size that was checked last, in bytes: how far a failed batch got.
     checked_bytes: Cell<usize>,
     has_hit_limit: Cell<bool>,
+    /// The work is canceled once this can no longer be upgraded.
     requester: Option<Weak<()>>,
 }
 
@@ -128,17 +151,20 @@ impl Decompressor {
         batch: &'a [u8],
     ) -> io::Result<Cow<'a, [u8]>> {
         let compressed = batch.get(HEADER_BYTES..).unwrap_or_default();
-        if header.compression == 0 {
+        if header.compression == codec_id::NONE {
             return Ok(Cow::Borrowed(compressed));
         }
+
         self.check_size(self.total_bytes.get() / MAX_TOTAL_FACTOR)?;
         self.checked_bytes.set(0);
         let records = match header.compression {
-            1 => decompress_gzip(compressed, self),
-            2 => decompress_snappy(compressed, self),
-            3 => decompress_lz4(compressed, self),
+            codec_id::GZIP => decompress_gzip(compressed, self),
+            codec_id::SNAPPY => decompress_snappy(compressed, self),
+            codec_id::LZ4 => decompress_lz4(compressed, self),
             _ => decompress_zstd(compressed, self),
         };
+
+        // A batch that fails has cost time too, so its output counts toward the total.
         let failed_bytes = (self.checked_bytes.get() + FAILED_BLOCK_BYTES).min(self.max_bytes);
         self.total_bytes.update(|total| total + records.as_ref().map_or(failed_bytes, Vec::len));
         records.map(Cow::Owned)
@@ -150,12 +176,14 @@ impl Decompressor {
 pub fn is_concatenated(header: &BatchHeader, batch: &[u8], records_bytes: usize) -> bool {
     let compressed = batch.get(HEADER_BYTES..).unwrap_or_default();
     match header.compression {
-        // A member ends with its own size, and none is empty.
-        1 => {
-            compressed.last_chunk().map(|size| u32::from_le_bytes(*size) as usize)
-                != Some(records_bytes)
+        // A member ends with its own decompressed size. No member is empty, so the size of the last
+        // member equals the total only if there is no other member.
+        codec_id::GZIP => {
+            let last_member_bytes =
+                compressed.last_chunk().map(|size| u32::from_le_bytes(*size) as usize);
+            last_member_bytes != Some(records_bytes)
         }
-        2 if compressed.starts_with(SNAPPY_MAGIC) => {
+        codec_id::SNAPPY if compressed.starts_with(SNAPPY_MAGIC) => {
             let mut rest = compressed.get(SNAPPY_HEADER_BYTES..).unwrap_or_default();
             while split_snappy_block(&mut rest).is_some() {}
             !rest.is_empty()
@@ -170,14 +198,16 @@ fn append_output(
     body: &mut Vec<u8>,
     limit: &Decompressor,
 ) -> io::Result<usize> {
-    let room = limit.max_bytes.saturating_sub(body.len());
-    let bytes = decoder.take(room as u64 + 1).read_to_end(body);
+    let remaining_bytes = limit.max_bytes.saturating_sub(body.len());
+    // Reading one byte more shows whether the output exceeds the limit.
+    let bytes = decoder.take(remaining_bytes as u64 + 1).read_to_end(body);
     limit.check_size(body.len()).and(bytes)
 }
 
 thread_local! {
     /// Reused because of its aligned allocation: glibc does not reuse the memory of such a block if
-    /// smaller ones were allocated beside it, so a decoder per batch can grow the heap by gigabytes.
+    /// smaller blocks were allocated beside it, so a decoder per batch can grow the heap by
+    /// gigabytes.
     static GZIP_DECODER: RefCell<GzDecoder<Cursor<Vec<u8>>>> =
         RefCell::new(GzDecoder::new(Cursor::default()));
 }
@@ -223,7 +253,8 @@ fn decompress_zstd(mut compressed: &[u8], limit: &Decompressor) -> io::Result<Ve
             zstd_safe::get_frame_content_size(compressed).or(Err(io::ErrorKind::InvalidData))?;
         let start = body.len();
         let mut frame = zstd::Decoder::with_context(&mut compressed, &mut context).single_frame();
-        // Java streams a frame. With room for all of it, libzstd would not enforce the window size.
+        // Java decompresses a frame as a stream, for which libzstd enforces the window size. Given
+        // a buffer for the whole frame, libzstd would skip that check, so read one byte first.
         append_output((&mut frame).take(1), &mut body, limit)?;
         append_output(frame, &mut body, limit)?;
         // When streaming, libzstd does not check the size of a frame whose last block is empty.
@@ -283,7 +314,7 @@ pub struct RecordsSummary {
     pub keyless: Vec<Range<u32>>,
     /// The minimum record timestamp, in Unix milliseconds; `None` if no record has one.
     pub min_time_ms: Option<i64>,
-    /// The maximum record timestamp, in Unix milliseconds; -1 if no record has one.
+    /// The maximum record timestamp, in Unix milliseconds; [`NO_TIMESTAMP`] if no record has one.
     pub max_time_ms: i64,
 }
 
@@ -291,13 +322,13 @@ pub struct RecordsSummary {
 /// summarizes them. Returns `None` otherwise.
 pub fn validate_records(header: &BatchHeader, body: &[u8]) -> Option<RecordsSummary> {
     let mut records = RecordIter::new(*header, body);
-    let mut max_time_ms = -1;
     let mut keyless: Vec<Range<u32>> = Vec::new();
     let mut min_time_ms = i64::MAX;
+    let mut max_time_ms = NO_TIMESTAMP;
     for index in 0..header.count {
         let record = records.next().filter(|record| record.offset_delta == index)?;
         max_time_ms = record.time_ms.max(max_time_ms);
-        if record.time_ms != -1 {
+        if record.time_ms != NO_TIMESTAMP {
             min_time_ms = min_time_ms.min(record.time_ms);
         }
         if record.key.is_some() {
@@ -336,23 +367,28 @@ impl<'a> Iterator for RecordIter<'a> {
     fn next(&mut self) -> Option<Record<'a>> {
         let length = read_varint(&mut self.rest)?;
         let (mut record, rest) = self.rest.split_at_checked(usize::try_from(length).ok()?)?;
-        // The attributes are unused. kafka-python skips them as a varint.
-        let [..0x80, fields @ ..] = record else { return None };
+
+        // The attributes are unused. kafka-python skips them as a varint, so they must read as a
+        // varint of one byte.
+        let [..VARINT_CONTINUES, fields @ ..] = record else { return None };
         record = fields;
         let timestamp_delta = read_varint(&mut record)?;
         let offset_delta = u32::try_from(read_varint(&mut record)?)
             .ok()
             .filter(|offset_delta| *offset_delta >= self.min_next_delta)?;
+
         let content = record;
         let key = read_nullable_bytes(&mut record).ok()?;
         let has_value = read_nullable_bytes(&mut record).ok()?.is_some();
-        for _ in 0..u64::try_from(read_varint(&mut record)?).ok()? {
+        let header_count = u64::try_from(read_varint(&mut record)?).ok()?;
+        for _ in 0..header_count {
             read_nullable_bytes(&mut record).ok()??; // The header name, which is never null.
             read_nullable_bytes(&mut record).ok()?;
         }
         if !record.is_empty() {
             return None;
         }
+
         self.rest = rest;
         self.min_next_delta = offset_delta.checked_add(1)?;
         let time_ms = if self.header.has_append_time {
@@ -373,7 +409,7 @@ pub(super) fn read_nullable_bytes<'a>(
     rest: &mut &'a [u8],
 ) -> Result<Option<&'a [u8]>, MalformedRecord> {
     let length = read_varint(rest).ok_or(MalformedRecord)?;
-    if length == -1 {
+    if length == NULL_LENGTH {
         return Ok(None);
     }
     let length = usize::try_from(length).map_err(|_| MalformedRecord)?;
@@ -385,27 +421,29 @@ pub(super) fn read_nullable_bytes<'a>(
 /// Appends a record to an uncompressed batch body. The deltas are relative to the batch's base
 /// timestamp, in milliseconds, and its base offset.
 pub fn put_record(timestamp_delta: i64, offset_delta: u32, content: &[u8], body: &mut Vec<u8>) {
-    let bytes = 1 + varint_size(timestamp_delta) + varint_size(offset_delta.into()) + content.len();
-    put_varint(lossless_cast(bytes), body);
-    body.push(0); // Record attributes are unused.
+    let attributes = 0_u8; // Unused.
+    let deltas_bytes = varint_size(timestamp_delta) + varint_size(offset_delta.into());
+    put_varint(lossless_cast(size_of_val(&attributes) + deltas_bytes + content.len()), body);
+    body.push(attributes);
     put_varint(timestamp_delta, body);
     put_varint(offset_delta.into(), body);
     body.extend_from_slice(content);
 }
 
+/// Maps 0, -1, 1, -2, … to 0, 1, 2, 3, …, so that small negative numbers have short varints.
 fn zigzag_encode(value: i64) -> u64 {
     ((value << 1) ^ (value >> 63)).cast_unsigned()
 }
 
 fn varint_size(value: i64) -> usize {
-    (zigzag_encode(value) | 1).ilog2() as usize / 7 + 1
+    (zigzag_encode(value) | 1).ilog2() as usize / VARINT_VALUE_BITS + 1
 }
 
 pub(super) fn put_varint(value: i64, out: &mut Vec<u8>) {
     let mut rest = zigzag_encode(value);
-    while rest >= 0x80 {
-        out.push(rest.to_le_bytes()[0] | 0x80);
-        rest >>= 7;
+    while rest >= u64::from(VARINT_CONTINUES) {
+        out.push(rest.to_le_bytes()[0] | VARINT_CONTINUES);
+        rest >>= VARINT_VALUE_BITS;
     }
     out.push(rest.to_le_bytes()[0]);
 }
@@ -414,29 +452,30 @@ pub(super) fn put_varint(value: i64, out: &mut Vec<u8>) {
 /// padding beyond 5 bytes, and sarama any padding of a record's length.
 #[inline(always)]
 pub(super) fn read_varint(rest: &mut &[u8]) -> Option<i64> {
-    let value;
-    (value, *rest) = match **rest {
-        [low @ ..0x80, ref tail @ ..] => (low.into(), tail),
-        [low, high @ 1..0x80, ref tail @ ..] => {
-            (u64::from(low & 0x7F) | u64::from(high) << 7, tail)
+    let (value, tail) = match **rest {
+        [low @ ..VARINT_CONTINUES, ref tail @ ..] => (low.into(), tail),
+        [low, high @ 1..VARINT_CONTINUES, ref tail @ ..] => {
+            (u64::from(low & VARINT_VALUE_MASK) | u64::from(high) << VARINT_VALUE_BITS, tail)
         }
         _ => read_long_varint(rest)?,
     };
+    *rest = tail;
     let magnitude = (value >> 1).cast_signed();
     Some(if value & 1 == 0 { magnitude } else { !magnitude })
 }
 
-/// Reads an unsigned varint of any length, and returns it with the remaining bytes.
+/// Reads an unsigned varint of several bytes, and returns its value and the remaining bytes.
 #[cold]
 fn read_long_varint(mut rest: &[u8]) -> Option<(u64, &[u8])> {
     let mut value = 0_u64;
-    for shift in (0..64).step_by(7) {
+    for shift in (0..u64::BITS).step_by(VARINT_VALUE_BITS) {
         let (byte, tail) = rest.split_first()?;
         rest = tail;
-        value |= u64::from(byte & 0x7F) << shift;
-        if byte & 0x80 == 0 {
+        value |= u64::from(byte & VARINT_VALUE_MASK) << shift;
+        if byte & VARINT_CONTINUES == 0 {
             let overflows = value >> shift != u64::from(*byte);
-            return (*byte != 0 && !overflows).then_some((value, rest));
+            let is_padded = *byte == 0;
+            return (!is_padded && !overflows).then_some((value, rest));
         }
     }
     None
