@@ -18,7 +18,10 @@ pub const CLUSTER_RESOURCE_NAME: &str = "kafka-cluster";
 
 /// Defines an enum with Kafka's codes and names.
 macro_rules! kafka_enum {
-    ($(#[$doc:meta])* $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $number:literal,)* }) => {
+    (
+        $(#[$doc:meta])*
+        $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $number:literal,)* }
+    ) => {
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
         #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
@@ -40,7 +43,14 @@ macro_rules! kafka_enum {
 
 kafka_enum! {
     /// The type of a resource.
-    ResourceType { Topic = 2, Group = 3, Cluster = 4, TransactionalId = 5, DelegationToken = 6, User = 7, }
+    ResourceType {
+        Topic = 2,
+        Group = 3,
+        Cluster = 4,
+        TransactionalId = 5,
+        DelegationToken = 6,
+        User = 7,
+    }
 }
 
 kafka_enum! {
@@ -147,7 +157,8 @@ pub struct AclBinding {
 }
 
 impl AclBinding {
-    /// Describes the binding without its resource, as in `Allow User:alice Read from * (Literal)`.
+    /// Describes the binding without its resource, as in
+    /// `Allow Read (Literal) from * for User:bob`.
     pub fn describe_entry(&self) -> String {
         let AccessControlEntry { principal, host, operation, permission } = &self.entry;
         let pattern = self.resources.pattern;
@@ -180,9 +191,9 @@ const MATCH: i8 = 2;
 /// An ACL filter from a request. Unknown codes match nothing.
 #[derive(Clone, Debug)]
 pub struct AclBindingFilter {
-    /// A [`ResourceType`], or 1 for any.
+    /// A [`ResourceType`], or [`ANY`].
     pub resource_type: i8,
-    /// A [`PatternType`], 1 for any, or 2 for all bindings that apply to the resource `name`.
+    /// A [`PatternType`], [`ANY`], or `MATCH` for all bindings that apply to the resource `name`.
     pub pattern_type: i8,
     /// The name in the binding, or of a resource; `None` for any.
     pub name: Option<StrBytes>,
@@ -190,9 +201,9 @@ pub struct AclBindingFilter {
     pub principal: Option<StrBytes>,
     /// The host, as it is written in the binding; `None` for any.
     pub host: Option<StrBytes>,
-    /// An [`Operation`], or 1 for any.
+    /// An [`Operation`], or [`ANY`].
     pub operation: i8,
-    /// A [`Permission`], or 1 for any.
+    /// A [`Permission`], or [`ANY`].
     pub permission: i8,
 }
 

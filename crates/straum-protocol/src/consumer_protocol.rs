@@ -1,6 +1,6 @@
 //! The embedded consumer protocol of classic groups: members' subscriptions and the leader's
-//! assignments. Each message is prefixed with a 2-byte version. They are read in place, because
-//! decoding one could take the broker's thread tens of milliseconds.
+//! assignments. Each message is prefixed with a 2-byte version. Messages are read in place,
+//! because decoding a message could take the broker's thread tens of milliseconds.
 
 use bytes::{Buf, BufMut, Bytes};
 use foldhash::HashSet;
@@ -18,12 +18,13 @@ pub const MAX_TOPIC_NAMES: usize = 20_000;
 pub struct TopicNames(pub Bytes);
 
 impl TopicNames {
-    /// Sorts and copies names. Returns `None` if one is too long to be encoded.
+    /// Sorts and copies names. Returns `None` if a name is too long to be encoded.
     pub fn new(names: &[TopicName]) -> Option<Self> {
         let mut names: Vec<_> = names.iter().map(|name| name.as_bytes()).collect();
         names.sort_unstable();
         names.dedup();
-        let mut out = Vec::with_capacity(names.iter().map(|name| 2 + name.len()).sum());
+        let mut out =
+            Vec::with_capacity(names.iter().map(|name| size_of::<i16>() + name.len()).sum());
         for name in names {
             out.put_i16(name.len().try_into().ok()?);
             out.put_slice(name);
@@ -49,7 +50,8 @@ impl TopicNames {
         names
     }
 
-    /// Returns the names. One that is not UTF-8 is empty, so that it still counts toward limits.
+    /// Returns the names. A name that is not UTF-8 is returned as an empty string, so that it still
+    /// counts toward limits.
     pub fn iter(&self) -> impl Iterator<Item = &str> {
         let mut rest = &*self.0;
         std::iter::from_fn(move || read_name(&mut rest))
@@ -115,16 +117,19 @@ pub fn read_subscription(bytes: &Bytes) -> Option<Subscription<'_>> {
 /// input is an empty assignment.
 pub fn read_assignment(bytes: &[u8]) -> (NamedPartitions<'_>, &[u8]) {
     let read = |mut rest| {
-        Some((NamedPartitions(read_list(&mut rest, read_partitions)?), read_user_data(&mut rest)?))
+        let partitions = NamedPartitions(read_list(&mut rest, read_partitions)?);
+        let user_data = read_user_data(&mut rest)?;
+        Some((partitions, user_data))
     };
-    bytes.get(2..).and_then(read).unwrap_or_default()
+    let after_version = bytes.get(size_of::<i16>()..);
+    after_version.and_then(read).unwrap_or_default()
 }
 
 /// Returns the topic and index of each partition in an assignment, which any member may have
 /// written.
 pub fn assigned_partitions(assignment: &[u8]) -> impl Iterator<Item = (&str, i32)> {
     read_assignment(assignment).0.iter().filter_map(|(index, topic)| {
-        // The length comes first: a name is validated again for each of its partitions.
+        // Check the length first, because a name is validated again for each of its partitions.
         let topic =
             Some(topic).filter(|name| name.len() <= MAX_TOPIC_NAME_BYTES && name.is_ascii())?;
         Some((str::from_utf8(topic).ok()?, index))
@@ -148,7 +153,7 @@ fn read_name<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
 /// Returns a topic's name and its encoded partition numbers.
 fn read_partitions<'a>(rest: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
     let name = read_name(rest)?;
-    let length = (rest.try_get_u32().ok()? as usize).checked_mul(4)?;
+    let length = (rest.try_get_u32().ok()? as usize).checked_mul(size_of::<i32>())?;
     Some((name, rest.split_off(..length)?))
 }
 

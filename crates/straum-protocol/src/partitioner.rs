@@ -4,14 +4,17 @@ use crate::convert::lossless_cast;
 
 /// Returns the partition for a key in a topic with `partitions` partitions.
 pub fn partition_for_key(key: &[u8], partitions: u32) -> u32 {
-    (murmur2(key) & 0x7FFF_FFFF) % partitions.max(1)
+    let positive_hash = murmur2(key) & i32::MAX.cast_unsigned(); // Kafka's `Utils.toPositive`.
+    positive_hash % partitions.max(1)
 }
 
+/// The 32-bit `MurmurHash2`, with the seed of Kafka's `Utils.murmur2`.
 fn murmur2(bytes: &[u8]) -> u32 {
+    const SEED: u32 = 0x9747_B28C;
     const FACTOR: u32 = 0x5BD1_E995;
     let length: u32 = lossless_cast(bytes.len());
     let (words, rest) = bytes.as_chunks();
-    let mut hash = 0x9747_B28C ^ length;
+    let mut hash = SEED ^ length;
     for word in words {
         let word = u32::from_le_bytes(*word).wrapping_mul(FACTOR);
         hash = hash.wrapping_mul(FACTOR) ^ (word ^ (word >> 24)).wrapping_mul(FACTOR);

@@ -1,10 +1,12 @@
 //! Validates a request against its schema before it is decoded. The request must be long enough for
 //! every length and count in it, so that the decoder can safely allocate by those counts.
 //!
-//! `schemas.rs` has the schema of each request. A test compares them with `kafka-protocol`'s
-//! messages.
+//! [`schemas`](crate::schemas) has the schema of each request. A test compares the schemas with
+//! `kafka-protocol`'s messages.
 
 use std::ops::{Range, RangeInclusive};
+
+use crate::records::{VARINT_CONTINUES, VARINT_VALUE_BITS, VARINT_VALUE_MASK};
 
 /// The maximum total number of array elements in a request.
 const MAX_ELEMENTS: u32 = 500_000;
@@ -15,6 +17,18 @@ const MAX_STRING_BYTES: u32 = i16::MAX as u32;
 /// The maximum number of tagged fields in a header or struct. Kafka defines a few at most, and
 /// handlers clone them with each slice of a large request.
 const MAX_TAGGED_FIELDS: u32 = 100;
+
+/// The size of a string's length in non-flexible versions, in bytes.
+const STRING_LENGTH_BYTES: usize = size_of::<i16>();
+
+/// The size of the length of an array, or of bytes, in non-flexible versions, in bytes.
+const ARRAY_LENGTH_BYTES: usize = size_of::<i32>();
+
+/// The maximum size of a 32-bit varint, in bytes.
+const MAX_VARINT_BYTES: usize = 5;
+
+/// The size of a request header's API key, version and correlation id, in bytes.
+const FIXED_HEADER_BYTES: usize = 8;
 
 /// A field and the versions of the request that have it.
 #[derive(Debug)]
@@ -96,7 +110,7 @@ pub struct RequestShape {
     /// The total length of the strings outside any array, such as a group id, in bytes.
     pub id_bytes: usize,
     /// Where the request's own tagged fields start, if it has any. They must be cut off before
-    /// decoding: the decoder would parse those that it knows, and their content is not validated.
+    /// decoding: the decoder would parse the tags that it knows, whose content is not validated.
     pub tagged_fields_at: Option<usize>,
 }
 
@@ -117,6 +131,7 @@ pub fn validate(
         is_flexible: version >= first_flexible_version,
         remaining_elements: MAX_ELEMENTS,
     };
+
     let mut id_bytes = 0;
     for field in fields.iter().filter(|field| field.versions.contains(&version)) {
         let before_bytes = skipper.rest.len();
@@ -125,6 +140,7 @@ pub fn validate(
             id_bytes += before_bytes - skipper.rest.len();
         }
     }
+
     let has_tagged_fields = skipper.is_flexible && skipper.rest.first() != Some(&0);
     let tagged_fields_at = has_tagged_fields.then_some(body.len() - skipper.rest.len());
     skipper.skip_struct(&[])?; // Like Kafka, ignore trailing bytes: librdkafka 2.16 sends one.
@@ -159,21 +175,16 @@ pub fn parse_header(
     request: &[u8],
     is_flexible: impl FnOnce(i16, i16) -> bool,
 ) -> Result<ParsedRequestHeader, SchemaError> {
-    let Some(([key0, key1, version0, version1, id @ ..], _)) = request.split_first_chunk::<8>()
-    else {
-        return Err(SchemaError::Truncated);
-    };
-    let key = i16::from_be_bytes([*key0, *key1]);
-    let version = i16::from_be_bytes([*version0, *version1]);
+    let (&[key0, key1, version0, version1, correlation_id @ ..], rest) =
+        request.split_first_chunk::<FIXED_HEADER_BYTES>().ok_or(SchemaError::Truncated)?;
+    let key = i16::from_be_bytes([key0, key1]);
+    let version = i16::from_be_bytes([version0, version1]);
+
     // The client id's length is never a varint (KIP-482).
-    let mut skipper = FieldSkipper {
-        rest: &request[8..],
-        version,
-        is_flexible: false,
-        remaining_elements: MAX_TAGGED_FIELDS,
-    };
+    let mut skipper =
+        FieldSkipper { rest, version, is_flexible: false, remaining_elements: MAX_TAGGED_FIELDS };
     skipper.skip_string()?;
-    let client_id = 10..request.len() - skipper.rest.len();
+    let client_id = FIXED_HEADER_BYTES + STRING_LENGTH_BYTES..request.len() - skipper.rest.len();
     if is_flexible(key, version) {
         skipper.skip_tagged_fields(&[])?;
     }
@@ -181,7 +192,7 @@ pub fn parse_header(
     Ok(ParsedRequestHeader {
         key,
         version,
-        correlation_id: i32::from_be_bytes(*id),
+        correlation_id: i32::from_be_bytes(correlation_id),
         client_id,
         size_bytes,
     })
@@ -216,7 +227,7 @@ impl FieldSkipper<'_> {
             FieldKind::Tagged { .. } => Ok(()),
             FieldKind::String => self.skip_string(),
             FieldKind::Bytes => {
-                let length = self.read_length(4)?;
+                let length = self.read_length(ARRAY_LENGTH_BYTES)?;
                 self.skip(length.unwrap_or(0) as usize)
             }
             FieldKind::FixedArray(bytes) => {
@@ -236,7 +247,7 @@ impl FieldSkipper<'_> {
     }
 
     fn skip_string(&mut self) -> Result<(), SchemaError> {
-        let length = self.read_length(2)?.unwrap_or(0);
+        let length = self.read_length(STRING_LENGTH_BYTES)?.unwrap_or(0);
         if length > MAX_STRING_BYTES {
             return Err(SchemaError::LimitExceeded); // As in Kafka.
         }
@@ -244,7 +255,7 @@ impl FieldSkipper<'_> {
     }
 
     fn read_count(&mut self) -> Result<u32, SchemaError> {
-        let count = self.read_length(4)?.unwrap_or(0);
+        let count = self.read_length(ARRAY_LENGTH_BYTES)?.unwrap_or(0);
         self.remaining_elements =
             self.remaining_elements.checked_sub(count).ok_or(SchemaError::LimitExceeded)?;
         Ok(count)
@@ -258,18 +269,18 @@ impl FieldSkipper<'_> {
         }
         let (length, rest) = self.rest.split_at_checked(width).ok_or(SchemaError::Truncated)?;
         self.rest = rest;
-        let is_negative = length[0] & 0x80 != 0;
+        let is_negative = length[0].cast_signed() < 0;
         let length = length.iter().fold(0, |sum, byte| sum << 8 | u32::from(*byte));
         Ok((!is_negative).then_some(length))
     }
 
     fn read_varint(&mut self) -> Result<u32, SchemaError> {
         let mut value = 0;
-        for shift in (0..35).step_by(7) {
+        for shift in (0..MAX_VARINT_BYTES * VARINT_VALUE_BITS).step_by(VARINT_VALUE_BITS) {
             let (byte, rest) = self.rest.split_first().ok_or(SchemaError::Truncated)?;
             self.rest = rest;
-            value |= u64::from(byte & 0x7F) << shift;
-            if byte & 0x80 == 0 {
+            value |= u64::from(byte & VARINT_VALUE_MASK) << shift;
+            if byte & VARINT_CONTINUES == 0 {
                 break;
             }
         }
@@ -282,9 +293,12 @@ impl FieldSkipper<'_> {
         self.remaining_elements =
             remaining.filter(|_| count <= MAX_TAGGED_FIELDS).ok_or(SchemaError::LimitExceeded)?;
         for _ in 0..count {
-            let found = self.read_varint()?;
+            let found_tag = self.read_varint()?;
             let length = self.read_varint()? as usize;
-            let has_other_length = |field: &Field| matches!(field.kind, FieldKind::Tagged { tag, bytes } if tag == found && bytes != length);
+            let has_other_length = |field: &Field| match field.kind {
+                FieldKind::Tagged { tag, bytes } => tag == found_tag && bytes != length,
+                _ => false,
+            };
             if fields.iter().any(has_other_length) {
                 return Err(SchemaError::Truncated);
             }

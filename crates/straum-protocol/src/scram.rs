@@ -15,6 +15,12 @@ pub const MIN_ITERATIONS: i32 = 4_096;
 /// The maximum iteration count, as in Kafka: clients derive a key for each connection.
 pub const MAX_ITERATIONS: i32 = 16_384;
 
+/// The random bytes from which a salt is made. Only the lowest 130 bits are used.
+const SALT_SEED_BYTES: usize = 17;
+
+/// The base in which a salt is written.
+const SALT_RADIX: u32 = 36;
+
 /// A SCRAM mechanism.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScramMechanism {
@@ -78,18 +84,19 @@ pub fn secure_random<const BYTES: usize>() -> Option<[u8; BYTES]> {
 
 /// Encodes a salt as Kafka's tools do: 130 bits in base 36. A salt then reveals neither how a user
 /// was created nor whether the user exists.
-pub fn encode_salt(random: [u8; 17]) -> Vec<u8> {
+pub fn encode_salt(random: [u8; SALT_SEED_BYTES]) -> Vec<u8> {
     let mut number = random;
-    number[0] &= 3;
+    number[0] &= 0b11; // Two bits here, and 128 in the other bytes.
     let mut digits = Vec::new();
-    while number != [0; 17] {
+    while number != [0; SALT_SEED_BYTES] {
+        // Long division of the big-endian number yields its lowest digit.
         let mut remainder = 0;
         for byte in &mut number {
             let part = remainder << 8 | u32::from(*byte);
-            *byte = u8::try_from(part / 36).unwrap_or_default();
-            remainder = part % 36;
+            *byte = u8::try_from(part / SALT_RADIX).unwrap_or_default();
+            remainder = part % SALT_RADIX;
         }
-        digits.extend(char::from_digit(remainder, 36).map(|digit| digit as u8));
+        digits.extend(char::from_digit(remainder, SALT_RADIX).map(|digit| digit as u8));
     }
     digits.reverse();
     digits
@@ -109,8 +116,8 @@ pub struct ScramCredential {
     pub stored_key: Secret,
     /// SCRAM's `ServerKey`, with which the broker proves that it knows the credential.
     pub server_key: Secret,
-    /// Tells the user from a deleted one of the same name. All of a user's credentials have the
-    /// same, and it survives a change of password. It is 0 for an imported user.
+    /// Distinguishes the user from a deleted user of the same name. All of a user's credentials
+    /// have the same id, which survives a change of password. The id of an imported user is 0.
     pub user_id: u64,
 }
 

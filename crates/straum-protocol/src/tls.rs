@@ -1,4 +1,4 @@
-//! What all TLS shares: the cryptography provider, and the verification of peers.
+//! What all TLS connections use: the cryptography provider, and the verification of peers.
 
 pub mod truststore;
 pub mod verifiers;

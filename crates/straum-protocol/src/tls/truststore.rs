@@ -58,18 +58,20 @@ pub fn read_certificates(path: &str) -> Result<Vec<CertificateDer<'static>>, Tru
 pub struct Truststore {
     certificates: Vec<CertificateDer<'static>>,
     /// The CAs among them. rustls would let any trusted certificate issue others, so a pinned
-    /// client could issue itself one for an administrator.
+    /// client could issue itself a certificate for an administrator.
     pub(super) issuers: Arc<RootCertStore>,
 }
 
 pub(super) fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
-    Some(X509Certificate::from_der(certificate).ok()?.1)
+    let (_rest, parsed) = X509Certificate::from_der(certificate).ok()?;
+    Some(parsed)
 }
 
 /// Version 1 has no extensions. As in OpenSSL, such a certificate is a CA if it is self-issued.
 fn is_ca(certificate: &CertificateDer<'_>) -> bool {
-    parse(certificate).is_some_and(|it| {
-        it.is_ca() || it.version() == X509Version::V1 && it.subject() == it.issuer()
+    parse(certificate).is_some_and(|parsed| {
+        let is_self_issued = parsed.subject() == parsed.issuer();
+        parsed.is_ca() || (parsed.version() == X509Version::V1 && is_self_issued)
     })
 }
 
@@ -77,14 +79,15 @@ impl Truststore {
     /// Ignores malformed certificates, which a system's CA bundle may contain.
     pub fn new(certificates: Vec<CertificateDer<'static>>) -> Self {
         let mut issuers = RootCertStore::empty();
-        issuers.add_parsable_certificates(certificates.iter().filter(|it| is_ca(it)).cloned());
+        let cas = certificates.iter().filter(|certificate| is_ca(certificate));
+        issuers.add_parsable_certificates(cas.cloned());
         Self { certificates, issuers: issuers.into() }
     }
 
     /// Returns whether this very certificate is trusted.
     ///
     /// # Errors
-    /// Fails if it is, but not at this time.
+    /// Fails if the certificate is trusted, but is not valid at `now`.
     pub(super) fn is_pinned(
         &self,
         certificate: &CertificateDer<'_>,
@@ -107,8 +110,11 @@ impl Truststore {
 
     /// Returns the names that the issuer of a trusted certificate can have.
     pub(super) fn issuer_names(&self) -> Vec<DistinguishedName> {
-        let pinned =
-            self.certificates.iter().filter_map(parse).map(|it| it.issuer().as_raw().to_vec());
+        let pinned = self
+            .certificates
+            .iter()
+            .filter_map(parse)
+            .map(|parsed| parsed.issuer().as_raw().to_vec());
         let cas = self.issuers.subjects().into_iter().map(|name| name.as_ref().to_vec());
         let names: BTreeSet<_> = cas.chain(pinned).collect();
         names.into_iter().map(DistinguishedName::from).collect()

@@ -19,15 +19,15 @@ use webpki::RawPublicKeyEntity;
 use super::truststore::{Truststore, parse};
 use super::{all_algorithms, provider, public_key};
 
-/// The maximum number of a client's intermediate certificates, as in Java. Each can cost a signature
-/// verification before the client is authenticated.
+/// The maximum number of a client's intermediate certificates, as in Java. Each can cost a
+/// signature verification before the client is authenticated.
 const MAX_INTERMEDIATES: usize = 10;
 
 /// The maximum total size of a client's certificates, in bytes. Its connection keeps them all.
 const MAX_CHAIN_BYTES: usize = 16 << 10;
 
-/// The maximum size of the issuer names in a certificate request, in bytes. Java rejects a handshake
-/// message above 32 KiB.
+/// The maximum size of the issuer names in a certificate request, in bytes. Java rejects a
+/// handshake message above 32 KiB.
 const MAX_HINTS_BYTES: usize = 30_000;
 
 /// Says what is wrong with a peer's certificate, and how to correct it. Returns `None` for other
@@ -86,7 +86,8 @@ fn verify_tls12_signature(
     let key = RawPublicKeyEntity::try_from(&key).map_err(|_| CertificateError::BadEncoding)?;
     let schemes = all_algorithms().mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
     let mut algorithms = schemes.flat_map(|(_, algorithms)| *algorithms);
-    if algorithms.any(|it| key.verify_signature(*it, message, signed.signature()).is_ok()) {
+    let signature = signed.signature();
+    if algorithms.any(|algorithm| key.verify_signature(*algorithm, message, signature).is_ok()) {
         return Ok(HandshakeSignatureValid::assertion());
     }
     Err(CertificateError::BadSignature.into())
@@ -164,11 +165,11 @@ impl ServerCertVerifier for ServerVerifier {
 }
 
 /// Returns the first certificate of each subject. `webpki` would try every order of certificates
-/// that have the same.
+/// that have the same subject.
 fn deduplicate<'a>(intermediates: &[CertificateDer<'a>]) -> Vec<CertificateDer<'a>> {
     let mut subjects = HashSet::new();
     let has_new_subject = |certificate: &&CertificateDer<'_>| {
-        parse(certificate).is_some_and(|it| subjects.insert(it.subject().as_raw().to_vec()))
+        parse(certificate).is_some_and(|parsed| subjects.insert(parsed.subject().as_raw().to_vec()))
     };
     intermediates.iter().filter(has_new_subject).cloned().collect()
 }
@@ -190,8 +191,10 @@ impl ClientVerifier {
         let issuers = Arc::clone(&truststore.issuers);
         let chains = WebPkiClientVerifier::builder_with_provider(issuers, provider()).build().ok();
         let mut hints = truststore.issuer_names();
-        if hints.iter().map(|name| 2 + name.as_ref().len()).sum::<usize>() > MAX_HINTS_BYTES {
-            hints.clear(); // Any issuer.
+        // TLS prefixes each name with a 16-bit length.
+        let encoded_sizes = hints.iter().map(|name| size_of::<u16>() + name.as_ref().len());
+        if encoded_sizes.sum::<usize>() > MAX_HINTS_BYTES {
+            hints.clear(); // Without hints, a client may send a certificate of any issuer.
         }
         Self { truststore, chains, hints }
     }
@@ -212,7 +215,8 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let bytes = intermediates.iter().chain([certificate]).map(|it| it.len()).sum::<usize>();
+        let chain = intermediates.iter().chain([certificate]);
+        let bytes: usize = chain.map(|certificate| certificate.len()).sum();
         if intermediates.len() > MAX_INTERMEDIATES || bytes > MAX_CHAIN_BYTES {
             let cause = Arc::new(webpki::Error::MaximumPathDepthExceeded);
             return Err(CertificateError::Other(OtherError(cause)).into());
