@@ -18,6 +18,7 @@ use super::client::Sources;
 use super::{MAX_DECODED_BYTES, MAX_NAME_BYTES, NameTooLong, PayloadError, json};
 
 // Units of time, in nanoseconds.
+const NANO: i128 = 1;
 const MICRO: i128 = 1_000;
 const MILLI: i128 = 1_000_000;
 const SECOND: i128 = 1_000_000_000;
@@ -26,8 +27,8 @@ const DAY: i128 = 86_400 * SECOND;
 /// The period after which the Gregorian calendar repeats.
 const FOUR_CENTURIES: i128 = 146_097 * DAY;
 
-/// The nesting of values, where a union and a reference to a named type count too. Each level takes
-/// 35 KiB of a thread's 2 MiB stack in a debug build.
+/// The maximum nesting of values, where a union and a reference to a named type count too. Each
+/// level takes 35 KiB of a thread's 2 MiB stack in a debug build.
 const MAX_DEPTH: usize = 40;
 
 /// About 1,200 digits. Converting a number to decimal takes quadratic time.
@@ -50,7 +51,7 @@ impl Decoder {
             simplify(&mut schema)?;
             Ok(schema.to_string())
         };
-        let references = sources.references.iter().map(|(_, text)| simplified(text));
+        let references = sources.references.iter().map(|reference| simplified(&reference.text));
         let references = references.collect::<Result<Vec<_>, _>>()?;
         let (schema, references) =
             Schema::parse_str_with_list(&simplified(&sources.schema)?, references)?;
@@ -81,7 +82,7 @@ fn simplify(schema: &mut serde_json::Value) -> Result<(), NameTooLong> {
     match schema {
         serde_json::Value::Array(items) => items.iter_mut().try_for_each(simplify),
         serde_json::Value::Object(attributes) => {
-            let is_string = attributes.get("type").is_some_and(|it| it == "string");
+            let is_string = attributes.get("type").is_some_and(|name| name == "string");
             attributes.retain(|key, _| match key.as_str() {
                 "name" | "namespace" | "type" | "fields" | "items" | "values" | "symbols"
                 | "size" | "precision" | "scale" => true,
@@ -127,7 +128,9 @@ impl Serialize for Datum<'_> {
             }
             (Value::Record(values), Schema::Record(record)) => {
                 let fields = values.iter().zip(&record.fields);
-                json.collect_map(fields.map(|((name, it), field)| (name, datum(it, &field.schema))))
+                let entries =
+                    fields.map(|((name, value), field)| (name, datum(value, &field.schema)));
+                json.collect_map(entries)
             }
             (Value::Array(items), Schema::Array(array)) => {
                 json.collect_seq(items.iter().map(|item| datum(item, &array.items)))
@@ -162,10 +165,10 @@ fn serialize_scalar<S: Serializer>(value: &Value, json: S) -> Result<S::Ok, S::E
         Value::TimeMicros(time) => serialize_time(*time, MICRO, time_of_day, json),
         Value::TimestampMillis(time) => serialize_time(*time, MILLI, utc, json),
         Value::TimestampMicros(time) => serialize_time(*time, MICRO, utc, json),
-        Value::TimestampNanos(time) => serialize_time(*time, 1, utc, json),
+        Value::TimestampNanos(time) => serialize_time(*time, NANO, utc, json),
         Value::LocalTimestampMillis(time) => serialize_time(*time, MILLI, local, json),
         Value::LocalTimestampMicros(time) => serialize_time(*time, MICRO, local, json),
-        Value::LocalTimestampNanos(time) => serialize_time(*time, 1, local, json),
+        Value::LocalTimestampNanos(time) => serialize_time(*time, NANO, local, json),
         Value::Duration(duration) => json.collect_map([
             ("months", u32::from(duration.months())),
             ("days", duration.days().into()),
@@ -203,7 +206,7 @@ fn rfc3339(nanos: i128, unit: i128) -> Option<String> {
     let shifted = u128::try_from(nanos.rem_euclid(FOUR_CENTURIES)).ok()?;
     let shifted = UNIX_EPOCH + Duration::from_nanos_u128(shifted);
     let text = match unit {
-        1 => humantime::format_rfc3339_nanos(shifted).to_string(),
+        NANO => humantime::format_rfc3339_nanos(shifted).to_string(),
         MICRO => humantime::format_rfc3339_micros(shifted).to_string(),
         _ => humantime::format_rfc3339_millis(shifted).to_string(),
     };

@@ -24,11 +24,14 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// No further reference is requested once a lookup has taken this long.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The size of a schema together with its references.
+/// The maximum size of a schema together with its references.
 const MAX_SCHEMA_BYTES: usize = 1 << 20;
 
-/// The direct and indirect references of a schema.
+/// The maximum number of direct and indirect references of a schema.
 const MAX_REFERENCES: usize = 100;
+
+/// An allowance for the memory that a cache entry takes, however small its schema is.
+const CACHE_ENTRY_OVERHEAD_BYTES: usize = 1024;
 
 /// The characters that are escaped in a path segment: all but RFC 3986's unreserved ones.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
@@ -56,15 +59,21 @@ pub(super) enum Format {
 pub(super) struct Sources {
     pub(super) format: Format,
     pub(super) schema: String,
-    /// Names and texts. Each comes after those that it references.
-    pub(super) references: Vec<(String, String)>,
+    /// Each schema comes after the schemas that it references.
+    pub(super) references: Vec<NamedSchema>,
+}
+
+/// The text of a referenced schema, and the name by which other schemas refer to it.
+pub(super) struct NamedSchema {
+    pub(super) name: String,
+    pub(super) text: String,
 }
 
 impl Sources {
     /// The size in bytes, including an allowance for the overhead of a cache entry.
-    pub(super) fn size(&self) -> usize {
-        let references = self.references.iter().map(|(_, text)| text.len());
-        1024 + self.schema.len() + references.sum::<usize>()
+    pub(super) fn size_bytes(&self) -> usize {
+        let references = self.references.iter().map(|reference| reference.text.len());
+        CACHE_ENTRY_OVERHEAD_BYTES + self.schema.len() + references.sum::<usize>()
     }
 }
 
@@ -114,8 +123,8 @@ impl Client {
         &self.url
     }
 
-    /// Blocks until the lookup is complete. It has a thread and a runtime of its own, because the
-    /// caller may or may not be inside a runtime, and runtimes cannot be nested.
+    /// Blocks until the lookup is complete. The lookup has a thread and a runtime of its own,
+    /// because the caller may or may not be inside a runtime, and runtimes cannot be nested.
     pub(super) fn fetch(&self, id: u32) -> Result<Sources, DecodeError> {
         let run = || {
             let runtime = runtime::Builder::new_current_thread().enable_all().build();
@@ -145,6 +154,7 @@ impl Client {
             seen: HashSet::new(),
             references: Vec::new(),
         };
+
         let root = lookup.get(&format!("schemas/ids/{id}"))?;
         let root = root.ok_or(DecodeError::UnknownSchema(id))?;
         let format = root.schema_type.unwrap_or(Format::Avro);
@@ -168,10 +178,11 @@ struct Lookup<'a> {
     deadline: Instant,
     remaining_bytes: usize,
     seen: HashSet<String>,
-    references: Vec<(String, String)>,
+    references: Vec<NamedSchema>,
 }
 
 impl Lookup<'_> {
+    /// Fetches these references and, depth first, their own references.
     fn follow(&mut self, references: Vec<Reference>) -> Result<(), DecodeError> {
         for Reference { name, subject, version } in references {
             if !self.seen.insert(name.clone()) {
@@ -190,7 +201,7 @@ impl Lookup<'_> {
                 return Err(self.invalid(format!("version {version} of {subject} is missing")));
             };
             self.follow(response.references.unwrap_or_default())?;
-            self.references.push((name, response.schema));
+            self.references.push(NamedSchema { name, text: response.schema });
         }
         Ok(())
     }

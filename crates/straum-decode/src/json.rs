@@ -12,7 +12,8 @@ use super::PayloadError;
 /// Field names come from the schema, so a small record can have a large JSON text.
 const MAX_JSON_BYTES: usize = 16 << 20;
 
-/// Returns a payload that is JSON as one line. Line breaks cannot occur inside its strings.
+/// Checks that a payload is JSON, and returns it as one line. Joining the lines is safe, because a
+/// JSON string cannot contain a raw line break.
 pub(super) fn validate(payload: &[u8]) -> Result<String, PayloadError> {
     if payload.len() > MAX_JSON_BYTES {
         return Err(PayloadError::TooLarge);

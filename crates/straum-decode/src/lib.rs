@@ -1,11 +1,17 @@
 //! Decodes keys and values in Confluent's wire format to JSON, with schemas from a schema registry.
-//! It serves `straum topic consume` and the console, and never registers or changes a schema.
+//! `straum topic consume` and the console use it through [`SchemaRegistry::decode`].
 //!
 //! ```text
 //! | 0x00 | schema id: 4 bytes, big-endian | Protobuf only: message indexes | payload |
 //! ```
 //!
-//! Records are untrusted input, so memory, recursion and requests to the registry are all bounded.
+//! - This file splits off the header, and caches compiled schemas and failed lookups.
+//! - `client` fetches a schema and its references from the registry.
+//! - `avro` and `protobuf` compile a schema, and convert payloads. `json` writes their output.
+//! - [`http`] sets up the HTTP client, which the broker also uses to download OAuth signing keys.
+//!
+//! This crate never registers or changes a schema, and takes no part in Produce or Fetch. Records
+//! and schemas are untrusted input, so memory, recursion and requests to the registry are bounded.
 
 mod avro;
 mod client;
@@ -24,6 +30,9 @@ use std::{fmt, thread};
 pub use client::UrlError;
 use client::{Client, Format, Sources};
 
+/// The first byte of data in the wire format.
+const MAGIC: u8 = 0;
+
 /// The memory that a decoded record may occupy before it is converted to JSON.
 const MAX_DECODED_BYTES: usize = 32 << 20;
 
@@ -36,11 +45,19 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// The lookups that may fail per [`RETRY_INTERVAL`]. Binary data can resemble any schema id.
 const MAX_FAILED_LOOKUPS: usize = 256;
 
-/// The length of a fully qualified name. The parsers copy it into everything that it contains.
+/// The maximum length of a fully qualified name. The parsers copy the name of a scope into each
+/// definition in that scope.
 const MAX_NAME_BYTES: usize = 512;
 
-/// The schema parsers recurse through references. Only the pages that they touch use memory.
+/// The stack of the thread that compiles a schema. The parsers recurse through references, and only
+/// the pages that they touch use memory.
 const COMPILER_STACK_BYTES: usize = 256 << 20;
+
+/// The maximum length of text from the registry in an error message.
+const MAX_REASON_CHARS: usize = 300;
+
+/// Shorter runs of printable characters in binary data are probably not text.
+const MIN_READABLE_CHARS: usize = 3;
 
 /// The reason why a key or value could not be decoded. It never contains data from the record
 /// other than the schema id, so callers can report each distinct error once.
@@ -87,7 +104,7 @@ impl DecodeError {
 
 /// Makes text that may come from the registry safe to print in one short line.
 fn one_line(text: impl fmt::Display) -> String {
-    text.to_string().replace(char::is_control, " ").chars().take(300).collect()
+    text.to_string().replace(char::is_control, " ").chars().take(MAX_REASON_CHARS).collect()
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -103,7 +120,7 @@ enum PayloadError {
 
 /// Splits data in the wire format into its schema id and the rest. Ids are positive `int32`s.
 fn split_header(bytes: &[u8]) -> Option<(u32, &[u8])> {
-    let (id, payload) = bytes.strip_prefix(&[0])?.split_first_chunk()?;
+    let (id, payload) = bytes.strip_prefix(&[MAGIC])?.split_first_chunk()?;
     let id = u32::try_from(i32::from_be_bytes(*id)).ok()?;
     (id > 0).then_some((id, payload))
 }
@@ -119,7 +136,7 @@ pub fn readable_text(bytes: &[u8]) -> String {
     let payload = split_header(bytes).map_or(bytes, |(_, payload)| payload);
     let runs = payload.utf8_chunks().flat_map(|chunk| chunk.valid().split(char::is_control));
     let mut text = String::new();
-    for run in runs.map(str::trim).filter(|run| run.chars().count() >= 3) {
+    for run in runs.map(str::trim).filter(|run| run.chars().count() >= MIN_READABLE_CHARS) {
         if !text.is_empty() {
             text.push(' ');
         }
@@ -133,9 +150,11 @@ pub fn readable_text(bytes: &[u8]) -> String {
 /// It is parsed from `http[s]://[USER:PASSWORD@]HOST[:PORT][/PATH]`. `Display` and `Debug` omit
 /// the credentials.
 #[derive(Clone)]
-pub struct SchemaRegistry(Arc<Shared>);
+pub struct SchemaRegistry {
+    state: Arc<RegistryState>,
+}
 
-struct Shared {
+struct RegistryState {
     client: Client,
     cache: Mutex<Cache>,
     /// Locked during a lookup, so that concurrent callers share one request or one timeout.
@@ -159,7 +178,7 @@ impl SchemaRegistry {
     fn decode_at(&self, bytes: &[u8], now: Instant) -> Result<String, DecodeError> {
         let (id, payload) = split_header(bytes).ok_or(DecodeError::NoSchemaId)?;
         let decoder = self.decoder(id, now)?;
-        let _turn = lock(&self.0.decoding);
+        let _turn = lock(&self.state.decoding);
         decoder.decode(payload).map_err(|error| match error {
             PayloadError::Mismatch => DecodeError::Mismatch(id),
             PayloadError::TooLarge => DecodeError::TooLarge(id),
@@ -167,11 +186,12 @@ impl SchemaRegistry {
     }
 
     fn decoder(&self, id: u32, now: Instant) -> Result<Arc<Decoder>, DecodeError> {
-        let cached = || lock(&self.0.cache).decoders.get(&id).cloned();
+        let cached = || lock(&self.state.cache).decoders.get(&id).cloned();
         if let Some(decoder) = cached() {
             return Ok(decoder);
         }
-        let mut failures = lock(&self.0.failures);
+        let mut failures = lock(&self.state.failures);
+        // Another caller may have loaded the schema while this caller waited for the lock.
         if let Some(decoder) = cached() {
             return Ok(decoder);
         }
@@ -180,10 +200,10 @@ impl SchemaRegistry {
     }
 
     fn load(&self, id: u32) -> Result<Arc<Decoder>, DecodeError> {
-        let sources = self.0.client.fetch(id)?;
-        let size = sources.size();
+        let sources = self.state.client.fetch(id)?;
+        let source_bytes = sources.size_bytes();
         let decoder = Arc::new(Decoder::compile(id, sources)?);
-        lock(&self.0.cache).insert(id, Arc::clone(&decoder), size);
+        lock(&self.state.cache).insert(id, Arc::clone(&decoder), source_bytes);
         Ok(decoder)
     }
 }
@@ -192,21 +212,25 @@ impl FromStr for SchemaRegistry {
     type Err = UrlError;
 
     fn from_str(url: &str) -> Result<Self, UrlError> {
-        let client = Client::new(url)?;
-        let (cache, failures, decoding) = Default::default();
-        Ok(Self(Arc::new(Shared { client, cache, failures, decoding })))
+        let state = RegistryState {
+            client: Client::new(url)?,
+            cache: Mutex::default(),
+            failures: Mutex::default(),
+            decoding: Mutex::default(),
+        };
+        Ok(Self { state: Arc::new(state) })
     }
 }
 
 impl fmt::Display for SchemaRegistry {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(self.0.client.url())
+        formatter.write_str(self.state.client.url())
     }
 }
 
 impl fmt::Debug for SchemaRegistry {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_tuple("SchemaRegistry").field(&self.0.client.url()).finish()
+        formatter.debug_tuple("SchemaRegistry").field(&self.state.client.url()).finish()
     }
 }
 
@@ -218,23 +242,26 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 #[derive(Default)]
 struct Cache {
     decoders: HashMap<u32, Arc<Decoder>>,
-    size: usize,
+    /// The total size of the sources of `decoders`.
+    source_bytes: usize,
 }
 
 impl Cache {
-    fn insert(&mut self, id: u32, decoder: Arc<Decoder>, size: usize) {
-        if self.size + size > MAX_CACHED_BYTES {
+    fn insert(&mut self, id: u32, decoder: Arc<Decoder>, source_bytes: usize) {
+        if self.source_bytes + source_bytes > MAX_CACHED_BYTES {
             *self = Self::default();
         }
         self.decoders.insert(id, decoder);
-        self.size += size;
+        self.source_bytes += source_bytes;
     }
 }
 
 /// The lookups that failed recently.
 #[derive(Default)]
 struct Failures {
+    /// When all of these failures are forgotten.
     expires_at: Option<Instant>,
+    /// A failure of the registry itself, which applies to every id.
     outage: Option<DecodeError>,
     by_id: HashMap<u32, DecodeError>,
 }

@@ -23,38 +23,45 @@ use super::{MAX_DECODED_BYTES, MAX_NAME_BYTES, NameTooLong, PayloadError, json};
 /// The file name of the schema itself, which the registry does not store.
 const ROOT_FILE: &str = "(schema)";
 
-/// The nesting of messages, as in Protobuf's own parsers.
+/// The maximum nesting of messages, as in Protobuf's own parsers.
 pub(super) const MAX_DEPTH: usize = 100;
 
 /// Upper estimates of the memory of a decoded message without its fields, and of a decoded field.
 const MESSAGE_BYTES: usize = 1024;
 const VALUE_BYTES: usize = 128;
 
-/// What a declared field counts, for the time that it takes to print a message without it.
+/// What each declared field adds to the cost of a message, in bytes. An absent field takes no
+/// memory, but printing its default value takes time.
 const ABSENT_FIELD_COST: usize = 8;
 
-/// The size of a file that may have `extend` blocks. The parser copies the name of the extended
+/// The maximum size of a file with `extend` blocks. The parser copies the name of the extended
 /// type into each of their fields.
 const MAX_BYTES_WITH_EXTENSIONS: usize = 32 * 1024;
 
 /// The extension ranges that are kept for a message. Each is compared with every field.
 const MAX_EXTENSION_RANGES: usize = 8;
 
-pub(super) struct Decoder(FileDescriptor);
+pub(super) struct Decoder {
+    file: FileDescriptor,
+}
 
 impl Decoder {
     pub(super) fn new(sources: Sources) -> Result<Self, protox::Error> {
-        let mut files = HashMap::from_iter(sources.references);
+        let references = sources.references.into_iter();
+        let mut files: HashMap<_, _> =
+            references.map(|reference| (reference.name, reference.text)).collect();
         files.insert(ROOT_FILE.to_owned(), sources.schema);
         let pool =
             Compiler::with_file_resolver(Files(files)).open_file(ROOT_FILE)?.descriptor_pool();
         let root = pool.get_file_by_name(ROOT_FILE);
-        root.map(Self).ok_or_else(|| protox::Error::file_not_found(ROOT_FILE))
+        root.map(|file| Self { file }).ok_or_else(|| protox::Error::file_not_found(ROOT_FILE))
     }
 
     pub(super) fn decode(&self, mut payload: &[u8]) -> Result<String, PayloadError> {
         let descriptor = self.read_message_type(&mut payload).ok_or(PayloadError::Mismatch)?;
-        Budget(MAX_DECODED_BYTES).charge_message(Some(&descriptor), &mut { payload }, 0)?;
+        let mut budget = Budget { remaining_bytes: MAX_DECODED_BYTES };
+        let mut unmeasured = payload;
+        budget.charge_message(Some(&descriptor), &mut unmeasured, 0)?;
         let message = DynamicMessage::decode(descriptor, payload);
         json::to_string(&Message(&message.map_err(|_| PayloadError::Mismatch)?))
     }
@@ -64,13 +71,13 @@ impl Decoder {
     fn read_message_type(&self, payload: &mut &[u8]) -> Option<MessageDescriptor> {
         let count = read_index(payload)?;
         let first = if count == 0 { 0 } else { read_index(payload)? };
-        let mut descriptor = self.0.messages().nth(first)?;
+        let mut descriptor = self.file.messages().nth(first)?;
         for _ in 1..count {
             // Some serializers count the types that are generated for maps, and some do not.
             let index = read_index(payload)?;
-            let child = descriptor.child_messages().nth(index).filter(|it| !it.is_map_entry());
-            let declared =
-                || descriptor.child_messages().filter(|it| !it.is_map_entry()).nth(index);
+            let is_declared = |child: &MessageDescriptor| !child.is_map_entry();
+            let child = descriptor.child_messages().nth(index).filter(is_declared);
+            let declared = || descriptor.child_messages().filter(is_declared).nth(index);
             descriptor = child.or_else(declared)?;
         }
         Some(descriptor)
@@ -95,11 +102,13 @@ impl FileResolver for Files {
         // as `confluent/meta.proto`, mostly define options, and can be empty.
         let source = self.0.get(name).map(String::as_str).or_else(|| builtin_source(name));
         let source = source.unwrap_or_default();
-        let mut words = source.split(|it: char| !it.is_ascii_alphanumeric() && it != '_');
+        let mut words =
+            source.split(|character: char| !character.is_ascii_alphanumeric() && character != '_');
         if source.len() > MAX_BYTES_WITH_EXTENSIONS && words.any(|word| word.ends_with("extend")) {
             let reason = "a file with extensions must be at most 32 KiB";
             return Err(protox::Error::new(reason));
         }
+
         let mut file = FileDescriptorProto::from(File::from_source(name, source)?);
         let prefix_bytes = file.package().len();
         file.options = None;
@@ -111,9 +120,11 @@ impl FileResolver for Files {
     }
 }
 
+/// Returns a file from `builtin_imports.txt`, where a line `== NAME` starts each file.
 fn builtin_source(name: &str) -> Option<&'static str> {
     let files = include_str!("builtin_imports.txt").split("\n== ").skip(1);
-    files.filter_map(|file| file.split_once('\n')).find(|file| file.0 == name).map(|file| file.1)
+    let mut sources = files.filter_map(|file| file.split_once('\n'));
+    sources.find_map(|(file_name, source)| (file_name == name).then_some(source))
 }
 
 /// Removes the options and reserved ranges of the definitions in one scope. Decoding needs none,
@@ -125,19 +136,17 @@ fn simplify(
     enums: &mut [EnumDescriptorProto],
     extensions: &mut [FieldDescriptorProto],
 ) -> Result<(), NameTooLong> {
-    if prefix_bytes > MAX_NAME_BYTES {
-        return Err(NameTooLong);
-    }
+    check_name_length(prefix_bytes)?;
     for extension in extensions {
         extension.options = None;
-        simplify(extension.extendee().len(), &mut [], &mut [], &mut [])?;
+        check_name_length(extension.extendee().len())?;
     }
     for enumeration in enums {
         enumeration.options =
             Some(EnumOptions { allow_alias: Some(true), ..EnumOptions::default() });
         enumeration.reserved_range.clear();
         enumeration.value.iter_mut().for_each(|value| value.options = None);
-        simplify(prefix_bytes + enumeration.name().len(), &mut [], &mut [], &mut [])?;
+        check_name_length(prefix_bytes + enumeration.name().len())?;
     }
     for message in messages {
         message.options.iter_mut().for_each(|options| options.uninterpreted_option.clear());
@@ -157,13 +166,20 @@ fn simplify(
     Ok(())
 }
 
+fn check_name_length(bytes: usize) -> Result<(), NameTooLong> {
+    if bytes > MAX_NAME_BYTES { Err(NameTooLong) } else { Ok(()) }
+}
+
 /// The bytes of memory that remain for a message. `prost_reflect` has no such limit, and four
 /// bytes of input can make it allocate a kilobyte, so the input is measured before it is decoded.
-struct Budget(usize);
+struct Budget {
+    remaining_bytes: usize,
+}
 
 impl Budget {
     fn charge(&mut self, bytes: usize) -> Result<(), PayloadError> {
-        self.0 = self.0.checked_sub(bytes).ok_or(PayloadError::TooLarge)?;
+        self.remaining_bytes =
+            self.remaining_bytes.checked_sub(bytes).ok_or(PayloadError::TooLarge)?;
         Ok(())
     }
 
@@ -177,9 +193,9 @@ impl Budget {
         if depth >= MAX_DEPTH {
             return Err(PayloadError::TooLarge);
         }
-        self.charge(
-            MESSAGE_BYTES + descriptor.map_or(0, |it| it.fields().len()) * ABSENT_FIELD_COST,
-        )?;
+        let declared_fields = descriptor.map_or(0, |descriptor| descriptor.fields().len());
+        self.charge(MESSAGE_BYTES + declared_fields * ABSENT_FIELD_COST)?;
+
         while !input.is_empty() {
             self.charge(VALUE_BYTES)?;
             let (number, wire_type) = decode_key(input).map_err(|_| PayloadError::Mismatch)?;
@@ -238,11 +254,15 @@ impl Serialize for Message<'_> {
         for field in descriptor.fields() {
             if self.0.has_field(&field) || !field.supports_presence() {
                 let value = self.0.get_field(&field);
-                object.serialize_entry(field.name(), &Field(&value, &field.kind()))?;
+                object
+                    .serialize_entry(field.name(), &Field { value: &value, kind: &field.kind() })?;
             }
         }
         for (extension, value) in self.0.extensions() {
-            object.serialize_entry(extension.json_name(), &Field(value, &extension.kind()))?;
+            object.serialize_entry(
+                extension.json_name(),
+                &Field { value, kind: &extension.kind() },
+            )?;
         }
         object.end()
     }
@@ -252,15 +272,19 @@ impl Serialize for Message<'_> {
 fn has_json_form(descriptor: &MessageDescriptor) -> bool {
     let file = descriptor.parent_file();
     let name =
-        file.name().strip_prefix("google/protobuf/").and_then(|it| it.strip_suffix(".proto"));
+        file.name().strip_prefix("google/protobuf/").and_then(|name| name.strip_suffix(".proto"));
     matches!(name, Some("timestamp" | "duration" | "struct" | "wrappers" | "field_mask"))
 }
 
-struct Field<'a>(&'a Value, &'a Kind);
+/// The value of a field, with the type that names its enum numbers.
+struct Field<'a> {
+    value: &'a Value,
+    kind: &'a Kind,
+}
 
 impl Serialize for Field<'_> {
     fn serialize<S: Serializer>(&self, json: S) -> Result<S::Ok, S::Error> {
-        let Self(value, kind) = *self;
+        let Self { value, kind } = *self;
         match value {
             Value::Bool(boolean) => boolean.serialize(json),
             Value::I32(number) => number.serialize(json),
@@ -272,18 +296,21 @@ impl Serialize for Field<'_> {
             Value::String(text) => text.serialize(json),
             Value::Bytes(bytes) => json::serialize_bytes(bytes, json),
             Value::EnumNumber(number) => {
-                match kind.as_enum().and_then(|it| it.get_value(*number)) {
+                match kind.as_enum().and_then(|enumeration| enumeration.get_value(*number)) {
                     Some(symbol) => symbol.name().serialize(json),
                     None => number.serialize(json),
                 }
             }
             Value::Message(message) => Message(message).serialize(json),
-            Value::List(items) => json.collect_seq(items.iter().map(|item| Field(item, kind))),
+            Value::List(items) => json.collect_seq(items.iter().map(|value| Field { value, kind })),
             Value::Map(entries) => {
-                let value_kind = kind.as_message().map(|it| it.map_entry_value_field().kind());
+                let value_kind =
+                    kind.as_message().map(|entry| entry.map_entry_value_field().kind());
                 let kind = value_kind.as_ref().unwrap_or(kind);
                 let sorted: BTreeMap<_, _> = entries.iter().collect();
-                json.collect_map(sorted.iter().map(|(key, it)| (key_text(key), Field(it, kind))))
+                let fields =
+                    sorted.into_iter().map(|(key, value)| (key_text(key), Field { value, kind }));
+                json.collect_map(fields)
             }
         }
     }

@@ -189,7 +189,8 @@ fn protobuf_uses_message_indexes_imports_and_well_known_types() {
 
 #[test]
 fn protobuf_types_that_registries_provide_need_no_reference() {
-    let names = include_str!("builtin_imports.txt").lines().filter_map(|it| it.strip_prefix("== "));
+    let names =
+        include_str!("builtin_imports.txt").lines().filter_map(|line| line.strip_prefix("== "));
     let imports = names.map(|name| format!("import '{name}';")).collect::<Vec<_>>().concat();
     let registry = FakeRegistry::protobuf(&(imports + "message A { google.type.Decimal b = 1; }"));
     assert_eq!(registry.decode(&[0, 10, 3, 10, 1, b'7']).unwrap(), r#"{"b":{"value":"7"}}"#);
