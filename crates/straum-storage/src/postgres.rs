@@ -2,6 +2,10 @@
 //!
 //! PostgreSQL is linearizable across a failover only if it is used with care.
 //! `docs/internals/postgresql.md` numbers the safety rules, and the code refers to them.
+//!
+//! [`config`] parses the URL, and [`connection`] runs statements on whichever host is the primary.
+//! `schema` creates the tables, which `journal` and `objects` use. [`durability`] reports what a
+//! commit survives.
 
 pub mod config;
 pub mod connection;

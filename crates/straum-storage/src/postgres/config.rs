@@ -55,6 +55,12 @@ const DEFAULT_SCHEMA: &str = "straum";
 const DEFAULT_PORT: u16 = 5432;
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The maximum length of an identifier in PostgreSQL, in bytes.
+const MAX_IDENTIFIER_BYTES: usize = 63;
+
+/// The permission bits of a file's group and of all other users.
+const NON_OWNER_PERMISSIONS: u32 = 0o077;
+
 /// The reason why connection settings are invalid. It quotes nothing that may be a password.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
@@ -82,17 +88,26 @@ fn supported_parameters() -> String {
     all.map(|(name, _)| *name).collect::<Vec<_>>().join(", ")
 }
 
+/// Where a server listens.
+#[derive(Clone)]
+pub(super) struct Endpoint {
+    /// A host name, an IP address, or the directory of a Unix socket.
+    host: String,
+    port: u16,
+}
+
 /// The settings for connecting to a database. It is displayed without the password.
 #[derive(Clone)]
 pub struct PostgresConfig {
     parameters: Parameters,
-    /// The host names or socket directories, with their ports. Never empty.
-    pub(super) hosts: Vec<(String, u16)>,
+    /// Never empty.
+    pub(super) hosts: Vec<Endpoint>,
     pub(super) connect_timeout: Duration,
-    /// Identifies this process in the comment that starts each of its statements. It outlives a
-    /// failed attempt to start, so that the next one terminates the backends that it has left.
+    /// Identifies this process in the comment that starts each of its statements. The value
+    /// outlives a failed attempt to start, so that the next attempt terminates the backends that
+    /// the failed attempt has left.
     pub(super) instance: u64,
-    /// The settings that all hosts share.
+    /// The settings that apply to all hosts.
     client: Box<tokio_postgres::Config>,
 }
 
@@ -124,6 +139,7 @@ fn split_url(url: &str) -> Result<Parameters, ConfigError> {
     if rest.contains('@') || path.contains('=') {
         return Err(ConfigError::Malformed); // The password may have been taken for something else.
     }
+
     let (userinfo, endpoints) = authority.rsplit_once('@').unwrap_or(("", authority));
     let (user, password) = userinfo.split_once(':').unwrap_or((userinfo, ""));
     let (hosts, ports): (Vec<_>, Vec<_>) = endpoints
@@ -134,6 +150,7 @@ fn split_url(url: &str) -> Result<Parameters, ConfigError> {
         })
         .unzip();
     let ports = if ports.concat().is_empty() { String::new() } else { ports.join(",") };
+
     let mut parameters = BTreeMap::from([
         ("user", decode(user)?),
         ("password", decode(password)?),
@@ -151,7 +168,7 @@ fn split_url(url: &str) -> Result<Parameters, ConfigError> {
     Ok(parameters)
 }
 
-fn parse_hosts(hosts: &str, ports: &str) -> Result<Vec<(String, u16)>, ConfigError> {
+fn parse_hosts(hosts: &str, ports: &str) -> Result<Vec<Endpoint>, ConfigError> {
     let invalid = || ConfigError::InvalidValue("port", "one number, or one for each host");
     let parse = |port: &str| if port.is_empty() { Ok(DEFAULT_PORT) } else { port.parse() };
     let ports: Vec<_> =
@@ -159,11 +176,46 @@ fn parse_hosts(hosts: &str, ports: &str) -> Result<Vec<(String, u16)>, ConfigErr
     if ports.len() != 1 && ports.len() != hosts.split(',').count() {
         return Err(invalid());
     }
-    let mut socket_dirs = ["/var/run/postgresql"].into_iter();
-    let default = socket_dirs.find(|dir| Path::new(dir).is_dir()).unwrap_or("/tmp");
+
+    let packaged_socket_dir = "/var/run/postgresql";
+    let default =
+        if Path::new(packaged_socket_dir).is_dir() { packaged_socket_dir } else { "/tmp" };
     let hosts =
         hosts.split(',').map(|host| if host.is_empty() { default } else { host }.to_owned());
-    Ok(hosts.zip(ports.into_iter().cycle()).collect())
+    Ok(hosts.zip(ports.into_iter().cycle()).map(|(host, port)| Endpoint { host, port }).collect())
+}
+
+/// Translates `sslmode` and the [`CLIENT_PARAMETERS`] to the settings of `tokio-postgres`.
+fn client_config(parameters: &Parameters) -> Result<tokio_postgres::Config, ConfigError> {
+    use ConfigError::InvalidValue;
+    let get = |name: &str| parameters.get(name).map_or("", String::as_str);
+    let mut options = "application_name=straum".to_owned();
+    for (name, _) in CLIENT_PARAMETERS.into_iter().filter(|(name, _)| !get(name).is_empty()) {
+        let value = get(name).replace('\\', r"\\").replace('\'', r"\'");
+        write!(options, " {name}='{value}'").ok();
+        // Parsing after each parameter shows which parameter is invalid.
+        if options.parse::<tokio_postgres::Config>().is_err() {
+            return Err(InvalidValue(name, "a value that libpq accepts"));
+        }
+    }
+    let mut client: tokio_postgres::Config = options.parse().map_err(|_| ConfigError::Malformed)?;
+
+    let uses_system_roots = get("sslrootcert") == "system";
+    client.ssl_mode(match get("sslmode") {
+        "verify-full" => SslMode::Require,
+        "" if uses_system_roots => SslMode::Require,
+        _ if uses_system_roots => {
+            return Err(InvalidValue("sslmode", "verify-full with sslrootcert=system"));
+        }
+        "disable" => SslMode::Disable,
+        "" | "allow" | "prefer" => SslMode::Prefer,
+        "require" | "verify-ca" => SslMode::Require,
+        _ => {
+            let modes = "disable, allow, prefer, require, verify-ca or verify-full";
+            return Err(InvalidValue("sslmode", modes));
+        }
+    });
+    Ok(client)
 }
 
 impl PostgresConfig {
@@ -191,39 +243,17 @@ impl PostgresConfig {
                 parameters.entry(name).or_insert(value);
             }
         }
+
         let get = |name| parameters.get(name).map_or("", String::as_str);
         let is_plain = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_');
-        if get("schema").len() > 63 || !get("schema").bytes().all(is_plain) {
+        if get("schema").len() > MAX_IDENTIFIER_BYTES || !get("schema").bytes().all(is_plain) {
             return Err(InvalidValue("schema", "at most 63 lowercase letters, digits and '_'"));
         }
         if !["", "any", "read-write", "primary"].contains(&get("target_session_attrs")) {
             return Err(InvalidValue("target_session_attrs", "any, read-write or primary"));
         }
-        let mut options = "application_name=straum".to_owned();
-        for (name, _) in CLIENT_PARAMETERS.into_iter().filter(|(name, _)| !get(name).is_empty()) {
-            let value = get(name).replace('\\', r"\\").replace('\'', r"\'");
-            write!(options, " {name}='{value}'").ok();
-            if options.parse::<tokio_postgres::Config>().is_err() {
-                return Err(InvalidValue(name, "a value that libpq accepts"));
-            }
-        }
-        let mut client: tokio_postgres::Config =
-            options.parse().map_err(|_| ConfigError::Malformed)?;
-        let uses_system_roots = get("sslrootcert") == "system";
-        client.ssl_mode(match get("sslmode") {
-            "verify-full" => SslMode::Require,
-            "" if uses_system_roots => SslMode::Require,
-            _ if uses_system_roots => {
-                return Err(InvalidValue("sslmode", "verify-full with sslrootcert=system"));
-            }
-            "disable" => SslMode::Disable,
-            "" | "allow" | "prefer" => SslMode::Prefer,
-            "require" | "verify-ca" => SslMode::Require,
-            _ => {
-                let modes = "disable, allow, prefer, require, verify-ca or verify-full";
-                return Err(InvalidValue("sslmode", modes));
-            }
-        });
+
+        let client = client_config(&parameters)?;
         let connect_timeout = match get("connect_timeout") {
             "" | "0" => DEFAULT_CONNECT_TIMEOUT,
             seconds => seconds
@@ -232,7 +262,8 @@ impl PostgresConfig {
                 .map_err(|_| InvalidValue("connect_timeout", "a number of seconds"))?,
         };
         let hosts = parse_hosts(get("host"), get("port"))?;
-        let instance = uuid::Uuid::new_v4().as_u64_pair().0;
+        assert!(!hosts.is_empty(), "even an empty list names the default host");
+        let (instance, _) = uuid::Uuid::new_v4().as_u64_pair();
         Ok(Self { parameters, hosts, connect_timeout, instance, client: Box::new(client) })
     }
 
@@ -245,14 +276,14 @@ impl PostgresConfig {
     }
 
     pub(super) fn host_name(&self, index: usize) -> String {
-        let (host, port) = &self.hosts[index];
+        let Endpoint { host, port } = &self.hosts[index];
         if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
     }
 
     /// Returns the settings for one host. The password file is read each time, so that a password
     /// can be rotated.
     pub(super) fn for_host(&self, index: usize) -> tokio_postgres::Config {
-        let (host, port) = &self.hosts[index];
+        let Endpoint { host, port } = &self.hosts[index];
         let mut client = (*self.client).clone();
         client.host(host).port(*port);
         if host.starts_with('/') {
@@ -274,8 +305,11 @@ impl PostgresConfig {
 
     fn look_up_password(&self, host: &str, port: u16) -> Option<String> {
         let path = self.file("passfile", ".pgpass")?;
-        if fs::metadata(&path).ok()?.permissions().mode() & 0o077 != 0 {
-            tracing::warn!(path = %path.display(), "ignoring a password file that others can access; run chmod 600 on it");
+        if fs::metadata(&path).ok()?.permissions().mode() & NON_OWNER_PERMISSIONS != 0 {
+            tracing::warn!(
+                path = %path.display(),
+                "ignoring a password file that others can access; run chmod 600 on it"
+            );
             return None;
         }
         let user = self.get("user").map(str::to_owned).or_else(|| env::var("USER").ok())?;
@@ -309,6 +343,7 @@ impl PostgresConfig {
             }
             Some(trusted) => ServerVerifier::Trusted(Truststore::new(trusted)),
         };
+
         let builder = ClientConfig::builder_with_provider(provider());
         let builder = builder.with_safe_default_protocol_versions()?;
         let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
@@ -342,7 +377,7 @@ fn find_password(file: &str, key: [&str; 4]) -> Option<String> {
             }
         }
         let matches = fields.iter().zip(key).all(|(field, value)| field == "*" || field == value);
-        fields.into_iter().nth(4).filter(|_| matches)
+        fields.into_iter().nth(key.len()).filter(|_| matches)
     })
 }
 

@@ -1,4 +1,7 @@
-//! A fixed set of connections, on which only a clean commit counts (rules 3 and 6).
+//! Runs statements on a fixed set of connections to whichever host is the primary.
+//!
+//! A statement counts as committed only if it ends without an error or a warning (rule 3). A new
+//! connection terminates the backends that this cluster has abandoned (rule 6).
 
 use std::error::Error as _;
 use std::fmt::{self, Write};
@@ -51,6 +54,14 @@ const ADMIT_CONNECTION: &str = "
         WHERE nspname = $3 AND relname = 'cluster'
     )";
 
+/// The columns of [`ADMIT_CONNECTION`]. Column 3, the number of terminated backends, is not read.
+mod admit_column {
+    pub(super) const IS_READ_ONLY: usize = 0;
+    pub(super) const HAS_FSYNC: usize = 1;
+    pub(super) const STANDBY_NAMES: usize = 2;
+    pub(super) const HAS_CLUSTER: usize = 4;
+}
+
 const CORRUPTION_HINT: &str = "; the database is corrupt: fail over to a standby, or see \
     \"Unreadable storage\" in the documentation";
 
@@ -79,8 +90,20 @@ impl Lane {
         }
     }
 
+    /// Returns the `kind` label of the lane's metrics.
+    fn label(self) -> &'static str {
+        match self {
+            Self::Append(_) => "Append",
+            Self::ReadJournal => "ReadJournal",
+            Self::Maintenance => "Maintenance",
+            Self::WriteObject => "WriteObject",
+            Self::ReadObject => "ReadObject",
+        }
+    }
+
     fn timeout(self) -> Duration {
         Duration::from_secs(match self {
+            // One more second for each MiB.
             Self::Append(size_bytes) => 3 + (size_bytes >> 20) as u64,
             Self::ReadJournal => 3,
             Self::Maintenance | Self::WriteObject | Self::ReadObject => 10,
@@ -96,7 +119,7 @@ pub enum PostgresError {
     Tls(Box<dyn std::error::Error + Send + Sync>),
     /// No host can be used. Each has its own reason.
     #[error("{}", describe_hosts(.0))]
-    NoHost(Vec<(String, PostgresError)>),
+    NoHost(Vec<HostError>),
     /// The server does not accept writes.
     #[error("the server is a standby or read-only; name the primary in the URL, or all servers")]
     ReadOnly,
@@ -150,8 +173,16 @@ pub enum PostgresError {
     Client(#[from] tokio_postgres::Error),
 }
 
-fn describe_hosts(errors: &[(String, PostgresError)]) -> String {
-    let errors: Vec<_> = errors.iter().map(|(host, error)| format!("{host}: {error}")).collect();
+/// The reason why one host cannot be used.
+#[derive(Debug)]
+pub struct HostError {
+    host: String,
+    error: PostgresError,
+}
+
+fn describe_hosts(errors: &[HostError]) -> String {
+    let errors: Vec<_> =
+        errors.iter().map(|HostError { host, error }| format!("{host}: {error}")).collect();
     errors.join(". ")
 }
 
@@ -163,7 +194,7 @@ fn describe(error: &tokio_postgres::Error) -> String {
     }
 }
 
-/// Returns what to do about an error that a retry cannot fix, and nothing for any other.
+/// Returns what to do about an error that a retry cannot fix, and "" for any other error.
 fn hint(error: &tokio_postgres::Error) -> &'static str {
     const CREDENTIALS: &str =
         "; check the user and the password in the URL, PGPASSWORD or ~/.pgpass, and pg_hba.conf";
@@ -171,13 +202,15 @@ fn hint(error: &tokio_postgres::Error) -> &'static str {
     let code = error.code().map_or("", SqlState::code);
     let text = describe(error);
     match code {
+        // insufficient_privilege
         "42501" if !text.contains("for database") => {
             "; connect as the role that owns the schema, or make this role its owner"
         }
         "42501" => "; give the role the CREATE privilege on the database, or a schema that it owns",
-        "3D000" => DATABASE,
-        "XX001" | "XX002" => CORRUPTION_HINT,
-        _ if code.starts_with("28") => CREDENTIALS,
+        "3D000" => DATABASE,                        // invalid_catalog_name
+        "XX001" | "XX002" => CORRUPTION_HINT,       // data_corrupted, index_corrupted
+        _ if code.starts_with("28") => CREDENTIALS, // Invalid authorization.
+        // Syntax errors and access rule violations, such as an unknown column.
         _ if code.starts_with("42") => {
             "; if the schema is used for something else, add ?schema=NAME"
         }
@@ -197,12 +230,17 @@ impl PostgresError {
     /// Returns whether the error may go away by itself, as during a restart or a failover.
     pub fn is_transient(&self) -> bool {
         match self {
-            // The URL works on the primary. A standby may not have its role or database yet.
-            Self::NoHost(errors) if errors.iter().any(|it| matches!(it.1, Self::NoCluster)) => true,
+            // A primary has accepted the URL, so the errors of other hosts may pass: a standby may
+            // not have received the role or the database yet.
+            Self::NoHost(errors)
+                if errors.iter().any(|host| matches!(host.error, Self::NoCluster)) =>
+            {
+                true
+            }
             // During a failover, all servers may be standbys for a moment.
-            Self::NoHost(errors) => errors.iter().all(|(_, error)| {
+            Self::NoHost(errors) => errors.iter().all(|HostError { error, .. }| {
                 let awaits_failover = matches!(error, Self::ReadOnly) || error.is_server_fault();
-                error.is_transient() || errors.len() > 1 && awaits_failover
+                error.is_transient() || (errors.len() > 1 && awaits_failover)
             }),
             Self::ConnectTimeout(_) | Self::Timeout(_) | Self::Warning(_) | Self::NoCluster => true,
             Self::Client(error) => hint(error).is_empty(),
@@ -215,7 +253,7 @@ impl PostgresError {
         // One corrupt object must not make appends reconnect whenever a consumer asks for it.
         let is_object = matches!(lane, Lane::ReadObject | Lane::WriteObject);
         matches!(self, Self::Timeout(_) | Self::Warning(_))
-            || (self.is_server_fault() || self.is_interruption()) && !is_object
+            || (!is_object && (self.is_server_fault() || self.is_interruption()))
     }
 
     /// Returns whether the connection was closed, or something else may have timed out first: a
@@ -260,8 +298,8 @@ struct Session {
     client: Client,
     messages: BoxStream<'static, Result<AsyncMessage, tokio_postgres::Error>>,
     host: usize,
-    /// The value of [`Database::unconfirmed`] when it was opened.
-    unconfirmed: u64,
+    /// The value of [`Database::generation`] when the connection was opened.
+    generation: u64,
 }
 
 impl Session {
@@ -310,7 +348,7 @@ async fn complete<T>(
     .await
 }
 
-/// What a server is.
+/// The role of a server, as a new connection finds it.
 #[derive(Debug)]
 pub struct HostRole {
     /// Whether it accepts writes.
@@ -329,8 +367,9 @@ pub struct Database {
     connections: [Mutex<Option<Session>>; CONNECTIONS],
     /// The host that a new connection tries first.
     preferred_host: AtomicUsize,
-    /// The number of statements that suggested a failover. Each casts doubt on all older connections.
-    unconfirmed: AtomicU64,
+    /// Incremented whenever the open connections may lead to the wrong server, as after a statement
+    /// that suggests a failover. A connection of an earlier generation is not used again.
+    generation: AtomicU64,
     /// The cluster's id, once it is known, if there are several hosts to choose from.
     cluster_id: OnceLock<String>,
 }
@@ -353,7 +392,7 @@ impl Database {
             metrics: metrics.clone(),
             connections: Default::default(),
             preferred_host: AtomicUsize::new(0),
-            unconfirmed: AtomicU64::new(0),
+            generation: AtomicU64::new(0),
             cluster_id: OnceLock::new(),
         }))
     }
@@ -362,11 +401,11 @@ impl Database {
         self.config.schema()
     }
 
-    /// Makes all later statements avoid hosts that have another cluster. Fails if a reachable one
-    /// already has: nothing tells which of the two is meant.
+    /// Makes all later statements avoid hosts that have another cluster. Fails if a reachable host
+    /// already has another cluster, because nothing tells which of the two clusters is meant.
     pub(super) async fn pin_cluster(&self, id: &str) -> Result<(), PostgresError> {
         if self.config.hosts.len() > 1 && self.cluster_id.set(id.into()).is_ok() {
-            self.unconfirmed.fetch_add(1, Ordering::Relaxed); // Replaces the open connections.
+            self.retire_connections();
             for (host, role) in self.probe_hosts().await {
                 if role.is_ok_and(|role| role.has_other_cluster) {
                     return Err(PostgresError::TwoClusters(host));
@@ -437,6 +476,7 @@ impl Database {
         self.run(Lane::Maintenance, script, None).await.map(drop)
     }
 
+    /// Runs a statement once, or a script if there are no `values`, and records the outcome.
     async fn run(
         &self,
         lane: Lane,
@@ -444,69 +484,76 @@ impl Database {
         values: Option<&Values<'_>>,
     ) -> Result<Vec<Row>, PostgresError> {
         let started_at = Instant::now();
-        let limit = lane.timeout();
-        let result = async {
-            let locks = lane.connections().map(|index| Box::pin(self.connections[index].lock()));
-            let locked = timeout(limit, select_all(locks)).await;
-            let (mut slot, index, others) = locked.map_err(|_| PostgresError::Timeout(limit))?;
-            drop(others);
-            let mut statement = self.comment_prefix();
-            let number = lane.connections().start + index;
-            write!(statement, "{:016x}/{number} */", self.config.instance).ok();
-            // If this future is dropped in mid-statement, the connection goes with it.
-            let unconfirmed = self.unconfirmed.load(Ordering::Relaxed);
-            let reused =
-                slot.take_if(|session| session.unconfirmed == unconfirmed && session.is_open());
-            *slot = None;
-            let is_new = reused.is_none();
-            let mut session = match reused {
-                Some(session) => session,
-                None => self.connect(&statement).await?,
-            };
-            statement += &text.replace("straum.", &format!("\"{}\".", self.schema()));
-            let Session { client, messages, .. } = &mut session;
-            let request = async {
-                match values {
-                    Some(values) => client.query_typed(&statement, values).await,
-                    None => client.batch_execute(&statement).await.map(|()| Vec::new()),
-                }
-            };
-            let result = timeout(limit, complete(messages, request)).await;
-            let result = result.unwrap_or(Err(PostgresError::Timeout(limit)));
-            // A healthy primary also loses an old connection now and then.
-            if let Err(error) = &result
-                && error.suggests_failover(lane)
-                && (is_new || !error.is_interruption())
-            {
-                // A deposed primary accepts connections, but never confirms a commit.
-                self.preferred_host.store(session.host + 1, Ordering::Relaxed);
-                self.unconfirmed.fetch_add(1, Ordering::Relaxed);
-            } else if result
-                .as_ref()
-                .is_err_and(|it| it.has_code(&SqlState::READ_ONLY_SQL_TRANSACTION))
-            {
-                // Reads of objects have no barrier, and would stay on that server.
-                self.unconfirmed.fetch_add(1, Ordering::Relaxed);
-            }
-            if result
-                .as_ref()
-                .err()
-                .is_none_or(|error| error.has_code(&SqlState::T_R_SERIALIZATION_FAILURE))
-            {
-                *slot = Some(session);
-            }
-            result
-        };
-        let result = result.await;
-        let kind = match lane {
-            Lane::Append(_) => "Append",
-            Lane::ReadJournal => "ReadJournal",
-            Lane::Maintenance => "Maintenance",
-            Lane::WriteObject => "WriteObject",
-            Lane::ReadObject => "ReadObject",
-        };
-        self.metrics.record_postgres_statement(kind, started_at.elapsed(), result.is_ok());
+        let result = self.run_on_free_connection(lane, text, values).await;
+        self.metrics.record_postgres_statement(lane.label(), started_at.elapsed(), result.is_ok());
         result
+    }
+
+    async fn run_on_free_connection(
+        &self,
+        lane: Lane,
+        text: &str,
+        values: Option<&Values<'_>>,
+    ) -> Result<Vec<Row>, PostgresError> {
+        let limit = lane.timeout();
+        let locks = lane.connections().map(|index| Box::pin(self.connections[index].lock()));
+        let locked = timeout(limit, select_all(locks)).await;
+        let (mut slot, index, others) = locked.map_err(|_| PostgresError::Timeout(limit))?;
+        drop(others);
+
+        // The statement starts with a comment that identifies the process and the connection.
+        let mut statement = self.comment_prefix();
+        let number = lane.connections().start + index;
+        write!(statement, "{:016x}/{number} */", self.config.instance).ok();
+
+        // The session leaves its slot, so that it is closed if this future is dropped in
+        // mid-statement.
+        let generation = self.generation.load(Ordering::Relaxed);
+        let reused = slot.take_if(|session| session.generation == generation && session.is_open());
+        *slot = None;
+        let is_new = reused.is_none();
+        let mut session = match reused {
+            Some(session) => session,
+            None => self.connect(&statement).await?,
+        };
+
+        statement += &text.replace("straum.", &format!("\"{}\".", self.schema()));
+        let Session { client, messages, .. } = &mut session;
+        let request = async {
+            match values {
+                Some(values) => client.query_typed(&statement, values).await,
+                None => client.batch_execute(&statement).await.map(|()| Vec::new()),
+            }
+        };
+        let result = timeout(limit, complete(messages, request)).await;
+        let result = result.unwrap_or(Err(PostgresError::Timeout(limit)));
+
+        let Err(error) = &result else {
+            *slot = Some(session);
+            return result;
+        };
+        // An interruption alone proves nothing: a healthy primary also loses an old connection now
+        // and then.
+        if error.suggests_failover(lane) && (is_new || !error.is_interruption()) {
+            // A deposed primary accepts connections, but never confirms a commit, so the next
+            // connection tries another host first.
+            self.preferred_host.store(session.host + 1, Ordering::Relaxed);
+            self.retire_connections();
+        } else if error.has_code(&SqlState::READ_ONLY_SQL_TRANSACTION) {
+            // The server is no longer the primary. Reads of objects have no barrier, so their
+            // connections would not notice, and would stay on that server.
+            self.retire_connections();
+        }
+        // Any other error closes the connection.
+        if error.has_code(&SqlState::T_R_SERIALIZATION_FAILURE) {
+            *slot = Some(session);
+        }
+        result
+    }
+
+    /// Makes each open connection reconnect before its next statement.
+    fn retire_connections(&self) {
+        self.generation.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the start of every statement for this schema. Unlike a process id, the text in
@@ -528,22 +575,21 @@ impl Database {
         for host in (first..first + count).map(|host| host % count) {
             let connected = self.connect_to(host, comment).await;
             are_all_empty &= connected.as_ref().is_ok_and(|(_, role)| !role.has_cluster);
-            match connected {
-                Ok((_, HostRole { is_primary: false, .. })) => {
-                    errors.push((self.config.host_name(host), PostgresError::ReadOnly));
-                }
+            let error = match connected {
+                Ok((_, HostRole { is_primary: false, .. })) => PostgresError::ReadOnly,
                 Ok((session, HostRole { has_cluster: false, .. })) => {
-                    errors.push((self.config.host_name(host), PostgresError::NoCluster));
                     empty_primary.get_or_insert(session);
+                    PostgresError::NoCluster
                 }
                 Ok((session, _)) => {
-                    // A statement that has failed meanwhile knows better.
+                    // If a failed statement has changed the preference meanwhile, keep its choice.
                     let order = Ordering::Relaxed;
                     self.preferred_host.compare_exchange(first, host, order, order).ok();
                     return Ok(session);
                 }
-                Err(error) => errors.push((self.config.host_name(host), error)),
-            }
+                Err(error) => error,
+            };
+            errors.push(HostError { host: self.config.host_name(host), error });
         }
         empty_primary.filter(|_| are_all_empty).ok_or(PostgresError::NoHost(errors))
     }
@@ -572,9 +618,10 @@ impl Database {
         host: usize,
         comment: &str,
     ) -> Result<(Session, HostRole), PostgresError> {
-        let unconfirmed = self.unconfirmed.load(Ordering::Relaxed);
+        let generation = self.generation.load(Ordering::Relaxed);
         let (client, mut connection) = self.config.for_host(host).connect(self.tls.clone()).await?;
         let mut messages = stream::poll_fn(move |context| connection.poll_message(context)).boxed();
+
         let prefix = self.comment_prefix();
         let schema = self.schema();
         let values =
@@ -590,10 +637,11 @@ impl Database {
                 }
             }
         };
-        if !row.try_get::<_, bool>(1)? {
+        if !row.try_get::<_, bool>(admit_column::HAS_FSYNC)? {
             return Err(PostgresError::FsyncOff);
         }
-        let mut has_cluster = row.try_get(4)?;
+
+        let mut has_cluster = row.try_get(admit_column::HAS_CLUSTER)?;
         let mut has_other_cluster = false;
         if has_cluster && let Some(id) = self.cluster_id.get() {
             let statement = format!("SELECT id = $1 FROM \"{schema}\".cluster");
@@ -604,11 +652,11 @@ impl Database {
             has_other_cluster = is_same == Some(false);
         }
         let role = HostRole {
-            is_primary: !row.try_get::<_, bool>(0)?,
-            standby_names: row.try_get(2)?,
+            is_primary: !row.try_get::<_, bool>(admit_column::IS_READ_ONLY)?,
+            standby_names: row.try_get(admit_column::STANDBY_NAMES)?,
             has_cluster,
             has_other_cluster,
         };
-        Ok((Session { client, messages, host, unconfirmed }, role))
+        Ok((Session { client, messages, host, generation }, role))
     }
 }

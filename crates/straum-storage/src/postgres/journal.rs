@@ -33,6 +33,17 @@ const READ: &str = "
         FROM straum.journal WHERE position = ANY ($2)
     ) found ON true";
 
+/// The columns of [`READ`]. Only the last two differ between its rows.
+mod read_column {
+    pub(super) const EPOCH: usize = 0;
+    pub(super) const HALT_REASON: usize = 1;
+    pub(super) const FIRST_POSITION: usize = 2;
+    pub(super) const LAST_POSITION: usize = 3;
+    pub(super) const PREVIOUS_CHECKSUM: usize = 4;
+    pub(super) const POSITION: usize = 5;
+    pub(super) const ENTRY: usize = 6;
+}
+
 /// Moves the snapshot pointer forward to `$1` and `$2`, and deletes up to 1,024 entries or 64 MiB
 /// that are a minute old and precede `$3`, the snapshot's last entry. They are always a whole
 /// prefix (rule 1). The minute lets a paused broker catch up. Returns whether there may be more.
@@ -95,7 +106,8 @@ pub(crate) struct PostgresJournal {
     database: Arc<Database>,
     /// The cluster's epoch when this process started.
     epoch: i64,
-    /// The highest position at which an append was requested. No lower one is worth sending.
+    /// The highest position at which an append was requested. An append at a lower position is
+    /// not worth sending.
     newest_append: watch::Sender<Position>,
     /// Held during an append. The positions before this one are known to be taken.
     decided_end: tokio::sync::Mutex<Position>,
@@ -131,7 +143,7 @@ impl PostgresJournal {
         self.pending_reads.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Serves all pending reads with one statement, which starts after each of them did.
+    /// Serves all pending reads with one statement, which starts after each read was requested.
     async fn serve_reads(&self) {
         let reads = mem::take(&mut *self.pending_reads());
         let ends = reads.iter().map(|read| read.applied);
@@ -151,6 +163,7 @@ impl PostgresJournal {
             tracing::warn!(database = ?self.database, %error, "PostgreSQL read failed");
             JournalView::Uniform(EntryLookup::Unknown)
         });
+
         for read in reads {
             match view.look_up(read.position) {
                 Some(lookup) => _ = read.response.send(lookup),
@@ -164,7 +177,7 @@ impl PostgresJournal {
         only_row(self.database.query_with_retries(Lane::Maintenance, statement, values).await?)
     }
 
-    /// Returns the first column of such a statement.
+    /// Like [`query_one`](Self::query_one), but returns only the first column.
     async fn query_value<T: tokio_postgres::types::FromSqlOwned>(
         &self,
         statement: &str,
@@ -180,7 +193,9 @@ enum JournalView {
     Uniform(EntryLookup),
     /// The journal continues the reader's history.
     Intact {
+        /// The position of the first retained entry.
         first: i64,
+        /// The position of the last entry, or -1 if the table is empty.
         last: i64,
         /// The entries that were found. `None` for those that did not fit in the response.
         entries: BTreeMap<i64, Option<Bytes>>,
@@ -191,16 +206,17 @@ impl JournalView {
     fn new(rows: &[Row], epoch: i64, applied: JournalEnd) -> Result<Self, PostgresError> {
         let diverged = |reason| Ok(Self::Uniform(EntryLookup::Diverged(reason)));
         let Some(row) = rows.first() else { return diverged("its cluster row was deleted".into()) };
-        let first = row.try_get(2)?;
-        let last = row.try_get::<_, Option<_>>(3)?.unwrap_or(-1);
+        let first = row.try_get(read_column::FIRST_POSITION)?;
+        let last = row.try_get::<_, Option<_>>(read_column::LAST_POSITION)?.unwrap_or(-1);
         let previous = to_bigint(applied.position) - 1;
-        if let Some(reason) = row.try_get(1)? {
+
+        if let Some(reason) = row.try_get(read_column::HALT_REASON)? {
             return diverged(reason);
         }
-        if row.try_get::<_, i64>(0)? != epoch {
+        if row.try_get::<_, i64>(read_column::EPOCH)? != epoch {
             return diverged("it was repaired or restored while a broker was running".into());
         }
-        match row.try_get::<_, Option<i64>>(4)? {
+        match row.try_get::<_, Option<i64>>(read_column::PREVIOUS_CHECKSUM)? {
             _ if previous < first => return Ok(Self::Uniform(EntryLookup::Overwritten)),
             Some(checksum) if checksum == i64::from(applied.checksum) => {}
             Some(_) => {
@@ -216,10 +232,12 @@ impl JournalView {
                 ));
             }
         }
+
         let mut entries = BTreeMap::new();
         for row in rows {
-            if let Some(position) = row.try_get(5)? {
-                entries.insert(position, row.try_get::<_, Option<Vec<u8>>>(6)?.map(Bytes::from));
+            if let Some(position) = row.try_get(read_column::POSITION)? {
+                let entry: Option<Vec<u8>> = row.try_get(read_column::ENTRY)?;
+                entries.insert(position, entry.map(Bytes::from));
             }
         }
         Ok(Self::Intact { first, last, entries })
@@ -227,12 +245,11 @@ impl JournalView {
 
     /// Returns `None` if the entry has to be read again.
     fn look_up(&self, position: Position) -> Option<EntryLookup> {
-        let (position, (first, last, entries)) = match self {
+        let (first, last, entries) = match self {
             Self::Uniform(lookup) => return Some(lookup.clone()),
-            Self::Intact { first, last, entries } => {
-                (to_bigint(position), (*first, *last, entries))
-            }
+            Self::Intact { first, last, entries } => (*first, *last, entries),
         };
+        let position = to_bigint(position);
         Some(match entries.get(&position) {
             Some(entry) => EntryLookup::Found(entry.clone()?),
             None if position < first => EntryLookup::Overwritten,
@@ -248,7 +265,8 @@ impl JournalStore for PostgresJournal {
     fn append(&self, end: JournalEnd, entry: Bytes) -> BoxFuture<'_, PutResponse> {
         self.newest_append.send_modify(|newest| *newest = end.position.max(*newest));
         Box::pin(async move {
-            // Behind a stalled statement, a copy of the entry would pile up for every position.
+            // Give up once a later append is requested. Otherwise an entry for every position would
+            // pile up in memory behind a stalled statement.
             let mut newest = self.newest_append.subscribe();
             let mut decided_end = tokio::select! {
                 biased;
@@ -265,7 +283,11 @@ impl JournalStore for PostgresJournal {
                     if is_created { PutResponse::Created } else { PutResponse::AlreadyExists }
                 }
                 Err(error) => {
-                    tracing::warn!(database = ?self.database, %error, "PostgreSQL write failed; produce requests are delayed");
+                    tracing::warn!(
+                        database = ?self.database,
+                        %error,
+                        "PostgreSQL write failed; produce requests are delayed"
+                    );
                     PutResponse::Unknown
                 }
             }
@@ -276,6 +298,7 @@ impl JournalStore for PostgresJournal {
         let (response, mut lookup) = oneshot::channel();
         self.pending_reads().push(PendingRead { position, applied, response });
         Box::pin(async move {
+            // Whichever reader gets the lock serves all pending reads, including its own.
             loop {
                 tokio::select! {
                     biased;
@@ -288,7 +311,8 @@ impl JournalStore for PostgresJournal {
 
     fn find_entry_after(&self, position: Position) -> BoxFuture<'_, Result<Option<Position>>> {
         Box::pin(async move {
-            let statement = "SELECT (SELECT min(position) FROM straum.journal WHERE position > $1) FROM straum.barrier()";
+            let statement = "SELECT (SELECT min(position) FROM straum.journal WHERE position > $1) \
+                FROM straum.barrier()";
             let found: Option<i64> =
                 self.query_value(statement, &[(&to_bigint(position), Type::INT8)]).await?;
             Ok(found.map(i64::cast_unsigned))

@@ -1,5 +1,5 @@
 //! Objects in PostgreSQL. An upload writes rows of 1 MiB under a random id, and a last statement
-//! gives them their key. A repeated put starts over, so it never relies on an unreplicated one.
+//! gives them their key. A repeated put starts over, so it never relies on unreplicated rows.
 
 use std::fmt;
 use std::ops::Range;
@@ -24,8 +24,9 @@ use tokio_postgres::types::Type;
 use super::connection::{Database, Lane, PostgresError, Values, only_row};
 use super::to_bigint;
 
-/// The maximum size of a row, in bytes. Appends wait while its WAL is written. [`READ`] repeats it.
+/// The maximum size of a row, in bytes. Appends wait while a row's WAL is written.
 const ROW_BYTES: usize = 1 << 20;
+const _: () = assert!(ROW_BYTES == 1_048_576, "the text of `READ` has this number");
 
 /// The maximum size of the bytes that one statement reads.
 const READ_BYTES: u64 = 4 << 20;
@@ -83,6 +84,15 @@ const READ: &str = "
         AND byte_offset > $2 - 1048576 AND byte_offset < $3 AND byte_offset + length(bytes) > $2
     WHERE key = $1";
 
+/// The columns of [`READ`]. [`LIST`] has the first three.
+mod column {
+    pub(super) const KEY: usize = 0;
+    pub(super) const SIZE: usize = 1;
+    pub(super) const MODIFIED_AT: usize = 2;
+    pub(super) const BYTE_OFFSET: usize = 3;
+    pub(super) const BYTES: usize = 4;
+}
+
 /// Lists the objects with keys from `$1` to `$2`.
 const LIST: &str = "
     SELECT key, size, modified_at
@@ -90,11 +100,13 @@ const LIST: &str = "
 
 /// The objects in a database. It has only the operations that a cluster uses.
 #[derive(Clone, Debug)]
-pub(crate) struct PostgresObjects(Arc<Database>);
+pub(crate) struct PostgresObjects {
+    database: Arc<Database>,
+}
 
 impl fmt::Display for PostgresObjects {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(&self.0, f)
+        fmt::Debug::fmt(&self.database, f)
     }
 }
 
@@ -108,11 +120,11 @@ fn not_found(path: &Path) -> Error {
 
 /// Decodes the key, the size and the time. Returns `None` for the empty side of an outer join.
 fn to_meta(row: &Row) -> Result<Option<ObjectMeta>, PostgresError> {
-    let Some(key) = row.try_get::<_, Option<&str>>(0)? else { return Ok(None) };
+    let Some(key) = row.try_get::<_, Option<&str>>(column::KEY)? else { return Ok(None) };
     Ok(Some(ObjectMeta {
         location: key.into(),
-        size: row.try_get::<_, i64>(1)?.cast_unsigned(),
-        last_modified: row.try_get::<_, SystemTime>(2)?.into(),
+        size: row.try_get::<_, i64>(column::SIZE)?.cast_unsigned(),
+        last_modified: row.try_get::<_, SystemTime>(column::MODIFIED_AT)?.into(),
         e_tag: None,
         version: None,
     }))
@@ -126,11 +138,11 @@ pub(super) async fn sweep(database: &Database) -> Result<()> {
 
 impl PostgresObjects {
     pub(crate) fn new(database: &Arc<Database>) -> Self {
-        Self(Arc::clone(database))
+        Self { database: Arc::clone(database) }
     }
 
     async fn query(&self, lane: Lane, statement: &str, values: &Values<'_>) -> Result<Vec<Row>> {
-        Ok(self.0.query_with_retries(lane, statement, values).await?)
+        Ok(self.database.query_with_retries(lane, statement, values).await?)
     }
 
     async fn list_between(&self, first: &str, last: &str) -> Result<Vec<ObjectMeta>> {
@@ -150,18 +162,23 @@ impl PostgresObjects {
         let values = [(&key as _, Type::TEXT), (&start as _, Type::INT8), (&end as _, Type::INT8)];
         let mut rows = self.query(Lane::ReadObject, READ, &values).await?;
         if rows.is_empty() {
-            self.read_meta(path).await?; // A deposed primary lacks new objects (rule 4).
+            // A deposed primary lacks new objects, so only a statement with a barrier can show that
+            // the object is missing (rule 4).
+            self.read_meta(path).await?;
             rows = self.query(Lane::ReadObject, READ, &values).await?;
         }
-        rows.sort_by_key(|row| row.try_get::<_, i64>(3).ok());
+
+        rows.sort_by_key(|row| row.try_get::<_, i64>(column::BYTE_OFFSET).ok());
         let mut bytes = BytesMut::new();
         for row in &rows {
-            // A lost row reads as zeros, so that a repair finds the later ones at their offsets.
-            let offset: Option<i64> = row.try_get(3).map_err(PostgresError::from)?;
+            // A lost row reads as zeros, so that a repair finds later rows at their offsets.
+            let offset: Option<i64> =
+                row.try_get(column::BYTE_OFFSET).map_err(PostgresError::from)?;
             bytes.resize(usize::try_from(offset.unwrap_or(0) - start).unwrap_or(0), 0);
-            let part: Option<_> = row.try_get(4).map_err(PostgresError::from)?;
+            let part: Option<_> = row.try_get(column::BYTES).map_err(PostgresError::from)?;
             bytes.extend_from_slice(part.unwrap_or_default());
         }
+
         let meta = rows.first().map(to_meta).transpose()?.flatten();
         let meta = meta.ok_or_else(|| not_found(path))?;
         bytes.resize(lossless_cast(range.end.min(meta.size).saturating_sub(range.start)), 0);
@@ -169,7 +186,8 @@ impl PostgresObjects {
     }
 
     fn start_upload(&self, path: &Path) -> Upload {
-        let id = uuid::Uuid::new_v4().as_u64_pair().1.cast_signed();
+        let (_, random) = uuid::Uuid::new_v4().as_u64_pair();
+        let id = random.cast_signed();
         Upload { objects: self.clone(), path: path.clone(), id, size_bytes: 0 }
     }
 }
@@ -210,6 +228,7 @@ impl ObjectStore for PostgresObjects {
         } else {
             self.read(path, range.start..first_end).await?
         };
+
         let objects = self.clone();
         let path = path.clone();
         let end = range.end.min(meta.size);
@@ -217,7 +236,10 @@ impl ObjectStore for PostgresObjects {
         let rest = stream::iter(starts).then(move |start| {
             let objects = objects.clone();
             let path = path.clone();
-            async move { Ok(objects.read(&path, start..end.min(start + READ_BYTES)).await?.1) }
+            async move {
+                let (_, bytes) = objects.read(&path, start..end.min(start + READ_BYTES)).await?;
+                Ok(bytes)
+            }
         });
         Ok(GetResult {
             payload: GetResultPayload::Stream(stream::iter([Ok(first)]).chain(rest).boxed()),
@@ -244,7 +266,7 @@ impl ObjectStore for PostgresObjects {
                 objects
                     .query(Lane::WriteObject, statement, &[(&path.as_ref(), Type::TEXT)])
                     .await?;
-                sweep(&objects.0).await?;
+                sweep(&objects.database).await?;
                 Ok(path)
             }
         };
@@ -254,7 +276,8 @@ impl ObjectStore for PostgresObjects {
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
         let objects = self.clone();
         let first = prefix.map(|prefix| format!("{prefix}/")).unwrap_or_default();
-        let listing = async move { objects.list_between(&first, &format!("{first}\x7f")).await };
+        let last = format!("{first}\x7f"); // DEL sorts after every character of a key.
+        let listing = async move { objects.list_between(&first, &last).await };
         listing.map_ok(|listed| stream::iter(listed).map(Ok)).try_flatten_stream().boxed()
     }
 
@@ -309,7 +332,12 @@ impl MultipartUpload for Upload {
         let values =
             [(&self.id as _, Type::INT8), (&key as _, Type::TEXT), (&size as _, Type::INT8)];
         let rows = loop {
-            match self.objects.0.query_with_retries(Lane::WriteObject, PUBLISH, &values).await {
+            match self
+                .objects
+                .database
+                .query_with_retries(Lane::WriteObject, PUBLISH, &values)
+                .await
+            {
                 // A concurrent put has succeeded, and the next attempt replaces it.
                 Err(error) if error.has_code(&SqlState::UNIQUE_VIOLATION) => {}
                 result => break result?,

@@ -19,23 +19,33 @@ pub(crate) struct ClusterRow {
     pub(super) epoch: i64,
 }
 
+/// How much of a cluster's schema exists.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SchemaState {
+    Missing,
+    WithoutTables,
+    WithTables,
+}
+
 impl Database {
-    /// Returns whether the schema exists, and whether it has the cluster's tables.
-    async fn find_schema(&self) -> Result<(bool, bool), PostgresError> {
+    async fn find_schema(&self) -> Result<SchemaState, PostgresError> {
         let statement = "
             SELECT EXISTS (SELECT FROM pg_class WHERE relnamespace = n.oid AND relname = 'cluster')
             FROM pg_namespace n WHERE nspname = $1";
         let schema = self.schema();
         let rows =
             self.query_any_host(Lane::Maintenance, statement, &[(&schema, Type::TEXT)]).await?;
-        Ok((!rows.is_empty(), rows.first().map_or(Ok(false), |row| row.try_get(0))?))
+        let Some(row) = rows.first() else { return Ok(SchemaState::Missing) };
+        let has_tables: bool = row.try_get(0)?;
+        Ok(if has_tables { SchemaState::WithTables } else { SchemaState::WithoutTables })
     }
 
     /// Returns the cluster in this schema, if there is one. Changes nothing.
     pub(crate) async fn read_cluster(&self) -> Result<Option<ClusterRow>, PostgresError> {
-        if !self.find_schema().await?.1 {
+        if self.find_schema().await? != SchemaState::WithTables {
             return Ok(None);
         }
+
         let statement = "SELECT schema_version FROM straum.cluster";
         let rows = self.query_any_host(Lane::Maintenance, statement, &[]).await?;
         match rows.first().map(|row| row.try_get(0)).transpose()? {
@@ -43,9 +53,11 @@ impl Database {
             Some(SCHEMA_VERSION) => {}
             Some(version) => return Err(PostgresError::SchemaVersion(version, SCHEMA_VERSION)),
         }
+
         let statement = "
             SELECT id, bucket, epoch,
-                first_position >= 0 OR (SELECT max(position) FROM straum.journal) IS DISTINCT FROM -1
+                first_position >= 0
+                    OR (SELECT max(position) FROM straum.journal) IS DISTINCT FROM -1
             FROM straum.barrier(), straum.cluster";
         let row = only_row(self.query_any_host(Lane::ReadJournal, statement, &[]).await?)?;
         let id: String = row.try_get(0)?;
@@ -54,22 +66,30 @@ impl Database {
         Ok(Some(ClusterRow { id, bucket, epoch: row.try_get(2)?, has_entries: row.try_get(3)? }))
     }
 
-    /// Creates the cluster, unless another process is faster. Returns the one that exists.
+    /// Creates the schema and its tables, unless they exist or another process is faster.
+    async fn create_tables(&self) -> Result<(), PostgresError> {
+        // `IF NOT EXISTS` would need the privilege to create schemas even if this schema exists.
+        let create_schema = match self.find_schema().await? {
+            SchemaState::Missing => format!("CREATE SCHEMA \"{}\";", self.schema()),
+            SchemaState::WithoutTables => String::new(),
+            SchemaState::WithTables => return Ok(()),
+        };
+        let script = create_schema + include_str!("schema.sql");
+        let Err(error) = self.run_script(&script).await else { return Ok(()) };
+
+        let duplicates =
+            [SqlState::DUPLICATE_SCHEMA, SqlState::DUPLICATE_TABLE, SqlState::UNIQUE_VIOLATION];
+        let has_lost_race = duplicates.iter().any(|code| error.has_code(code))
+            && self.find_schema().await? == SchemaState::WithTables;
+        if has_lost_race { Ok(()) } else { Err(error) }
+    }
+
+    /// Creates the cluster, unless another process is faster. Returns the cluster that exists.
     pub(crate) async fn create_cluster(
         &self,
         bucket: Option<&str>,
     ) -> Result<ClusterRow, PostgresError> {
-        let (has_schema, has_tables) = self.find_schema().await?;
-        // `IF NOT EXISTS` would need the privilege to create schemas even if this one exists.
-        let create_schema = format!("CREATE SCHEMA \"{}\";", self.schema());
-        let script = [if has_schema { "" } else { &create_schema }, include_str!("schema.sql")];
-        if !has_tables && let Err(error) = self.run_script(&script.concat()).await {
-            let duplicates =
-                [SqlState::DUPLICATE_SCHEMA, SqlState::DUPLICATE_TABLE, SqlState::UNIQUE_VIOLATION];
-            if !duplicates.iter().any(|code| error.has_code(code)) || !self.find_schema().await?.1 {
-                return Err(error);
-            }
-        }
+        self.create_tables().await?;
         let statement = "
             INSERT INTO straum.cluster (schema_version, id, bucket)
             SELECT $1, $2, $3 FROM straum.barrier() ON CONFLICT DO NOTHING";
@@ -116,7 +136,8 @@ impl Database {
         let statement = "
             SELECT WHERE current_setting('track_activities')::boolean AND (
                 pg_has_role(session_user, 'USAGE')
-                OR pg_has_role('pg_read_all_stats', 'USAGE') AND pg_has_role('pg_signal_backend', 'USAGE')
+                OR pg_has_role('pg_read_all_stats', 'USAGE')
+                    AND pg_has_role('pg_signal_backend', 'USAGE')
             )";
         let rows = self.query(Lane::Maintenance, statement, &[]).await?;
         if rows.is_empty() { Err(PostgresError::HiddenBackends) } else { Ok(()) }
