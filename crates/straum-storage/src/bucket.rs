@@ -11,15 +11,20 @@ use object_store::{Error, ObjectStoreExt};
 use straum_engine::admin::{Bucket, StoredEntry};
 use straum_engine::replica::{BlockingObjectStore, JournalEnd, ObjectLocation};
 use straum_engine::{Position, ReadError};
+use straum_protocol::convert::lossless_cast;
 
 use super::cluster_storage::ClusterStorage;
 use super::ring::RING_ENTRIES;
 
 /// The maximum number of concurrent reads of data objects.
 const MAX_CONCURRENT_READS: usize = 32;
-/// The maximum size of a read that covers several payloads, and of a gap between them, in bytes.
+
+/// The maximum size of a read that covers several payloads, in bytes.
 const MAX_MERGED_READ_BYTES: u64 = 2 << 20;
+
+/// The maximum gap between two payloads that one read covers, in bytes.
 const MAX_MERGED_GAP_BYTES: u64 = 16 << 10;
+
 /// The maximum number of parts of a segment that are uploaded concurrently.
 const MAX_CONCURRENT_PARTS: usize = 3;
 
@@ -32,11 +37,11 @@ impl AdminBucket {
         Ok(self.0.objects.runtime.block_on(request)?)
     }
 
-    /// Reads a byte range. One beyond the end of the object fails with `UnexpectedEof`, whichever
-    /// error the provider has for it.
+    /// Reads a byte range. A range beyond the end of the object fails with `UnexpectedEof`,
+    /// whichever error the provider has for it.
     async fn read_range(&self, location: ObjectLocation, range: Range<u64>) -> io::Result<Bytes> {
         let store = &self.0.objects;
-        let path = self.0.objects.object_key(location);
+        let path = store.object_key(location);
         let result = match location {
             ObjectLocation::Segment { .. } => store.read_range(location, range.clone()).await,
             _ => store.inner.get_range(&path, range.clone()).await.map_err(io::Error::from),
@@ -54,40 +59,59 @@ impl AdminBucket {
     }
 }
 
+/// One request that covers neighboring parts of an object.
+struct MergedRead {
+    location: ObjectLocation,
+    range: Range<u64>,
+}
+
+/// The requests that cover a list of parts.
+struct ReadPlan {
+    reads: Vec<MergedRead>,
+    /// For each part, the index of the read that covers it.
+    read_of_part: Vec<usize>,
+}
+
+impl ReadPlan {
+    fn new(parts: &[(ObjectLocation, Range<u64>)]) -> Self {
+        let mut sorted: Vec<_> = parts.iter().enumerate().collect();
+        sorted.sort_by_key(|(_, (location, range))| (*location, range.start));
+
+        let mut reads = Vec::<MergedRead>::new();
+        let mut read_of_part = vec![0; parts.len()];
+        for (index, (location, range)) in sorted {
+            match reads.last_mut() {
+                Some(last)
+                    if last.location == *location
+                        && range.start <= last.range.end + MAX_MERGED_GAP_BYTES
+                        && range.end - last.range.start <= MAX_MERGED_READ_BYTES =>
+                {
+                    last.range.end = last.range.end.max(range.end);
+                }
+                _ => reads.push(MergedRead { location: *location, range: range.clone() }),
+            }
+            read_of_part[index] = reads.len() - 1;
+        }
+        Self { reads, read_of_part }
+    }
+}
+
 impl BlockingObjectStore for AdminBucket {
     fn read(
         &self,
         parts: &[(ObjectLocation, Range<u64>)],
         sink: &mut dyn FnMut(&[u8]),
     ) -> io::Result<()> {
-        let mut order: Vec<_> = (0..parts.len()).collect();
-        order.sort_by_key(|index| (parts[*index].0, parts[*index].1.start));
-        let mut reads = Vec::<(ObjectLocation, Range<u64>)>::new();
-        let mut read_of_part = vec![0; parts.len()];
-        for index in order {
-            let (location, range) = &parts[index];
-            match reads.last_mut() {
-                Some((last_location, last))
-                    if last_location == location
-                        && range.start <= last.end + MAX_MERGED_GAP_BYTES
-                        && range.end - last.start <= MAX_MERGED_READ_BYTES =>
-                {
-                    last.end = last.end.max(range.end);
-                }
-                _ => reads.push((*location, range.clone())),
-            }
-            read_of_part[index] = reads.len() - 1;
-        }
-        let requests =
-            stream::iter(reads.clone()).map(|(location, range)| self.read_range(location, range));
-        let fetched: Vec<_> = self
-            .0
-            .objects
-            .runtime
-            .block_on(requests.buffered(MAX_CONCURRENT_READS).try_collect())?;
+        let ReadPlan { reads, read_of_part } = ReadPlan::new(parts);
+        let requests = stream::iter(&reads)
+            .map(|read| self.read_range(read.location, read.range.clone()))
+            .buffered(MAX_CONCURRENT_READS);
+        let fetched: Vec<_> = self.0.objects.runtime.block_on(requests.try_collect())?;
+
         for ((_, range), read) in parts.iter().zip(read_of_part) {
-            let [from, to] = [range.start, range.end]
-                .map(|pos| straum_protocol::convert::lossless_cast(pos - reads[read].1.start));
+            let read_start = reads[read].range.start;
+            let from: usize = lossless_cast(range.start - read_start);
+            let to: usize = lossless_cast(range.end - read_start);
             sink(&fetched[read][from..to]);
         }
         Ok(())

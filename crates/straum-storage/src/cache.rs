@@ -18,8 +18,10 @@ use super::disk_cache::DiskCache;
 /// The block size, in bytes. A smaller read would take about as long.
 pub(super) const BLOCK_BYTES: u64 = 512 * 1024;
 
-/// The capacity in front of a bucket and of a database, where a miss is cheap, in bytes.
+/// The capacity in front of a bucket, in bytes.
 pub(super) const BUCKET_CACHE_BYTES: u64 = 64 << 20;
+
+/// The capacity in front of a database, where a miss is cheap, in bytes.
 pub(super) const DATABASE_CACHE_BYTES: u64 = 32 << 20;
 
 /// The fraction of the cache for blocks read more than once. The rest must fit prefetched blocks.
@@ -32,15 +34,23 @@ pub(super) const MAX_REQUESTS: usize = 64;
 /// memory.
 const COPY_THRESHOLD_BYTES: usize = 256 * 1024;
 
-/// An object location and a block index within that object.
-pub(super) type BlockId = (ObjectLocation, u64);
+/// An allowance for the memory that the cache needs to keep track of a block, in bytes.
+const BLOCK_OVERHEAD_BYTES: u64 = 128;
+
+/// Identifies a block of an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct BlockId {
+    pub(super) location: ObjectLocation,
+    /// The block starts at this multiple of [`BLOCK_BYTES`].
+    pub(super) index: u64,
+}
 
 #[derive(Clone)]
 struct BlockWeighter;
 
 impl Weighter<BlockId, Bytes> for BlockWeighter {
     fn weight(&self, _: &BlockId, block: &Bytes) -> u64 {
-        block.len() as u64 + 128
+        block.len() as u64 + BLOCK_OVERHEAD_BYTES
     }
 }
 
@@ -77,7 +87,7 @@ impl BlockCache {
     }
 
     /// Returns whether prefetched blocks are likely to be read before they are evicted.
-    pub(super) fn has_room_to_prefetch(&self) -> bool {
+    pub(super) fn is_large_enough_to_prefetch(&self) -> bool {
         self.blocks.capacity() >= DATABASE_CACHE_BYTES
     }
 
@@ -86,12 +96,12 @@ impl BlockCache {
         let size: usize = lossless_cast(BLOCK_BYTES);
         for (index, block) in (0..).zip(object.chunks(size)) {
             // A copy, since a slice would keep the whole object in memory.
-            self.blocks.insert((location, index), Bytes::copy_from_slice(block));
+            self.blocks.insert(BlockId { location, index }, Bytes::copy_from_slice(block));
         }
     }
 
     /// Loads the blocks with these indexes, unless they are cached, with a single request. Readers
-    /// wait for it, and make their own request if it fails.
+    /// wait for that request, and make their own if it fails.
     pub(super) async fn load(
         &self,
         store: &Arc<dyn ObjectStore>,
@@ -101,14 +111,18 @@ impl BlockCache {
     ) {
         let mut guards = Vec::new();
         for index in indexes {
-            let guard = self.blocks.get_value_or_guard_async(&(location, index)).await.err();
+            // A block that is not cached yields a guard, on which the block's readers wait.
+            let block = BlockId { location, index };
+            let guard = self.blocks.get_value_or_guard_async(&block).await.err();
             guards.extend(guard.map(|guard| (index * BLOCK_BYTES, guard)));
         }
-        let (Some(&(start, _)), Some((last, _))) = (guards.first(), guards.last()) else { return };
+
+        let Some(&(start, _)) = guards.first() else { return };
+        let Some(&(last, _)) = guards.last() else { return };
         let Ok(bytes) = store.get_range(path, start..last + BLOCK_BYTES).await else { return };
-        for (pos, guard) in guards {
-            let [from, to] =
-                [pos, pos + BLOCK_BYTES].map(|pos| bytes.len().min(lossless_cast(pos - start)));
+        for (block_start, guard) in guards {
+            let from = bytes.len().min(lossless_cast(block_start - start));
+            let to = bytes.len().min(lossless_cast(block_start + BLOCK_BYTES - start));
             guard.insert(Bytes::copy_from_slice(&bytes[from..to])).ok();
         }
     }
@@ -125,7 +139,7 @@ impl BlockCache {
             return Ok(bytes);
         }
         let _permit = self.requests.acquire().await.ok(); // The semaphore is never closed.
-        let start = block.1 * BLOCK_BYTES;
+        let start = block.index * BLOCK_BYTES;
         // A copy, since a small body is a slice of the connection's much larger read buffer.
         let bytes =
             Bytes::copy_from_slice(&store.get_range(path, start..start + BLOCK_BYTES).await?);
@@ -145,8 +159,9 @@ impl BlockCache {
     ) -> io::Result<Bytes> {
         let blocks = range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES);
         let blocks = blocks.map(|index| async move {
-            let read = self.read_block(store, (location, index), path);
-            let block = self.blocks.get_or_insert_async(&(location, index), read).await?;
+            let id = BlockId { location, index };
+            let read = self.read_block(store, id, path);
+            let block = self.blocks.get_or_insert_async(&id, read).await?;
             let start = index * BLOCK_BYTES;
             let offset_in_block = |offset: u64| lossless_cast(offset.saturating_sub(start));
             let from = offset_in_block(range.start);
@@ -161,6 +176,8 @@ impl BlockCache {
             error if is_range_error(&error) => io::Error::new(io::ErrorKind::UnexpectedEof, error),
             error => io::Error::other(error),
         })?;
+
+        // A part is `None` if its block ends before the range does.
         let parts: Option<Vec<_>> = parts.into_iter().collect();
         let mut parts = parts.ok_or(io::ErrorKind::UnexpectedEof)?;
         if parts.len() == 1

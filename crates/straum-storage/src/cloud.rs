@@ -36,7 +36,8 @@ pub(super) fn open(
     url: &str,
     metrics: &StorageMetrics,
 ) -> Result<Arc<dyn ObjectStore>, StoreOpenError> {
-    Arc::unwrap_or_clone(provider()).install_default().ok(); // Fails if a provider is already installed.
+    // This fails only if a provider is already installed.
+    Arc::unwrap_or_clone(provider()).install_default().ok();
     let connector = RetryingConnector(metrics.clone());
     // The library retries only what `RetryingClient` passes on: a conflict between conditional
     // puts, an error in the body of a 200 response, and an interrupted large download.

@@ -58,13 +58,14 @@ impl StorageUrls {
     /// Parses the values of `--store` and `--journal`.
     ///
     /// # Errors
-    /// Fails if one is invalid, or they cannot be combined.
+    /// Fails if a URL is invalid, or the two cannot be combined.
     pub fn parse(store: &str, journal: Option<&str>) -> Result<Self, UrlError> {
         match (PostgresConfig::parse(store)?, journal) {
             (Some(database), None) => return Ok(Self::Database(database)),
             (Some(_), Some(_)) => return Err(UrlError::Combination),
             (None, _) => {}
         }
+
         // This works on the text, because a password with a slash makes a URL unparsable.
         let rest = store.split_once("://").map_or(store, |(_, rest)| rest);
         let has_password = !rest.starts_with('/')
@@ -72,6 +73,7 @@ impl StorageUrls {
         if has_password || store.contains(['?', '#']) || store.contains("password=") {
             return Err(UrlError::Unsafe);
         }
+
         let Some(journal) = journal else { return Ok(Self::Bucket(store.into())) };
         let database = PostgresConfig::parse(journal)?.filter(|_| !is_memory_url(store));
         Ok(Self::DatabaseAndBucket(database.ok_or(UrlError::Combination)?, store.into()))
@@ -170,7 +172,7 @@ impl ClusterStorage {
         cache: Option<(&Path, u64)>,
         metrics: &StorageMetrics,
     ) -> Result<Self, StorageOpenError> {
-        let share = |mut store: Store| {
+        let with_disk_cache = |mut store: Store| {
             if let Some((dir, bytes)) = cache {
                 store.enable_disk_cache(dir, bytes).map_err(StorageOpenError::Cache)?;
             }
@@ -178,14 +180,15 @@ impl ClusterStorage {
         };
         let (profile, database, objects, row) = match urls {
             StorageUrls::Bucket(url) => {
-                let objects = share(open_bucket(url, if_empty, metrics).await?)?;
+                let objects = with_disk_cache(open_bucket(url, if_empty, metrics).await?)?;
                 return Self::open_ring(objects, if_empty).await;
             }
             StorageUrls::DatabaseAndBucket(config, url) => {
                 let database = Database::new(config, metrics)?;
-                database.read_cluster().await?; // An unusable database leaves no directory behind.
+                // Opening the bucket may create a directory, so check the database first.
+                database.read_cluster().await?;
                 let store = open_bucket(url, if_empty, metrics).await?;
-                let objects = share(Store { uses_conditional_puts: false, ..store })?;
+                let objects = with_disk_cache(Store { uses_conditional_puts: false, ..store })?;
                 let row = bind_bucket(&database, &objects, url, if_empty).await?;
                 (JournalProfile::DatabaseAndBucket, database, objects, row)
             }
@@ -194,7 +197,8 @@ impl ClusterStorage {
                 let inner = Arc::new(PostgresObjects::new(&database));
                 let store = Store::new(inner, "".into(), None, Handle::current());
                 let cache = BlockCache::new(DATABASE_CACHE_BYTES);
-                let objects = share(Store { uses_conditional_puts: false, cache, ..store })?;
+                let objects =
+                    with_disk_cache(Store { uses_conditional_puts: false, cache, ..store })?;
                 let row = match database.read_cluster().await? {
                     Some(row) => row,
                     None if if_empty == IfEmpty::Create => database.create_cluster(None).await?,
@@ -206,6 +210,7 @@ impl ClusterStorage {
                 (JournalProfile::Database, database, objects, row)
             }
         };
+
         if if_empty == IfEmpty::Fail && !row.has_entries && !objects.has_any("segment").await? {
             return Err(LocationError::NoCluster.into());
         }
@@ -226,9 +231,12 @@ impl ClusterStorage {
         {
             return Err(LocationError::NoCluster.into());
         }
-        let profile = JournalProfile::Bucket;
-        let journal = Arc::new(ring);
-        Ok(Self { profile, journal, objects, database: None })
+        Ok(Self {
+            profile: JournalProfile::Bucket,
+            journal: Arc::new(ring),
+            objects,
+            database: None,
+        })
     }
 
     /// Checks that a broker could use the storage at `urls`, without creating a cluster there.
@@ -247,6 +255,7 @@ impl ClusterStorage {
         if let Some(url) = url {
             store = Some(open_bucket(url, IfEmpty::Create, metrics).await?);
         }
+
         let is_empty = match Self::open(urls, IfEmpty::Fail, None, metrics).await {
             Err(StorageOpenError::Location(LocationError::NoCluster)) => true,
             opened => match opened?.journal.halt_reason().await? {
@@ -254,9 +263,11 @@ impl ClusterStorage {
                 None => false,
             },
         };
+
         let database = config.map(|config| Database::new(config, metrics)).transpose()?;
         if let Some(database) = &database {
-            database.read_cluster().await?; // Passes over a deposed primary.
+            // This read moves on from a deposed primary, so the next check runs on the right host.
+            database.read_cluster().await?;
             database.check_privileges(is_empty).await?;
         }
         if let Some(store) = store {
@@ -273,8 +284,8 @@ impl ClusterStorage {
         }
     }
 
-    /// Lists the segments, with their sizes in bytes. Even if the bucket's listing lags, it has a
-    /// snapshot from which the retained entries continue.
+    /// Lists the segments, with their sizes in bytes. Even if the bucket's listing lags, the result
+    /// includes a snapshot from which the retained entries continue.
     ///
     /// # Errors
     /// Fails if a request fails.
@@ -308,7 +319,7 @@ impl ClusterStorage {
         mut garbage: Vec<ObjectLocation>,
     ) -> Result<(), StorageOpenError> {
         if let (JournalProfile::DatabaseAndBucket, Some((_, id))) = (self.profile, &self.database) {
-            // Without conditional writes, two new clusters may both believe that it is theirs.
+            // Without conditional writes, two new clusters may both have claimed the bucket.
             match self.objects.read_journal_marker().await? {
                 Some(marker) if marker == *id => {}
                 Some(marker) => return Err(LocationError::ForeignJournal(marker).into()),
@@ -371,6 +382,7 @@ async fn bind_bucket(
             database.create_cluster(Some(url)).await?
         }
     };
+
     match row.bucket.clone() {
         None => Err(LocationError::NoBucket.into()),
         Some(bucket) if bucket.trim_end_matches('/') != url.trim_end_matches('/') => {

@@ -1,6 +1,6 @@
 //! Request metrics for a local directory and for memory, which have no HTTP requests to count. Each
-//! call counts as the requests that it would take on S3, and a listing as one. Streamed listings and
-//! deletions are not timed.
+//! call counts as the requests that it would take on S3, and a listing as one. Streamed listings
+//! and deletions are not timed.
 
 use std::fmt;
 use std::time::Instant;
@@ -32,6 +32,15 @@ impl<T> CountedStore<T> {
     }
 }
 
+/// Returns whether an error is more than an absent object or a lost race.
+fn is_failure(error: &Error) -> bool {
+    !matches!(
+        error,
+        Error::NotFound { .. } | Error::AlreadyExists { .. } | Error::Precondition { .. }
+    )
+}
+
+/// Counts a request that has transferred `bytes`, and passes its result on.
 fn count<T>(
     metrics: &StorageMetrics,
     kind: StoreRequestKind,
@@ -39,11 +48,8 @@ fn count<T>(
     result: Result<T>,
 ) -> Result<T> {
     metrics.record_store_request(kind, bytes);
-    match &result {
-        Ok(_)
-        | Err(Error::NotFound { .. } | Error::AlreadyExists { .. } | Error::Precondition { .. }) => {
-        }
-        Err(_) => metrics.record_store_failure(kind),
+    if result.as_ref().is_err_and(is_failure) {
+        metrics.record_store_failure(kind);
     }
     result
 }

@@ -28,6 +28,7 @@ pub(super) struct DiskCache {
     permits: Arc<Semaphore>,
 }
 
+/// The indexes of the slots that hold no block.
 type FreeSlots = Arc<Mutex<Vec<u64>>>;
 
 /// A block's slot. It is freed when the block is evicted and has no readers.
@@ -90,11 +91,14 @@ impl DiskCache {
     }
 
     fn write_blocking(&self, block: BlockId, bytes: &[u8]) {
-        let free = self.free.lock().unwrap_or_else(PoisonError::into_inner).pop();
-        let Some(index) = free else { return };
-        let length = bytes.len();
-        let free = Arc::clone(&self.free);
-        let slot = CacheSlot { index, length, checksum: crc32c::crc32c(bytes), free };
+        let free_slot = self.free.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let Some(index) = free_slot else { return };
+        let slot = CacheSlot {
+            index,
+            length: bytes.len(),
+            checksum: crc32c::crc32c(bytes),
+            free: Arc::clone(&self.free),
+        };
         match self.file.write_all_at(bytes, index * BLOCK_BYTES) {
             Ok(()) => self.blocks.insert(block, Arc::new(slot)),
             Err(error) => tracing::warn!(%error, "disk cache write failed"),
@@ -112,7 +116,7 @@ mod tests {
     fn cached_block_is_intact_or_absent() {
         let dir = tempfile::tempdir().unwrap();
         let disk = DiskCache::new(dir.path(), 256 * BLOCK_BYTES).unwrap();
-        let block = |index| (ObjectLocation::Entry(0), index);
+        let block = |index| BlockId { location: ObjectLocation::Entry(0), index };
         let bytes = |index: u64| index.to_le_bytes().repeat(1_000);
         let found = |disk: &DiskCache| {
             let found = |index: &u64| {

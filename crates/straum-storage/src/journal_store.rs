@@ -18,9 +18,9 @@ pub enum EntryLookup {
     Found(Bytes),
     /// There is no such entry yet.
     Absent,
-    /// It has been overwritten or trimmed.
+    /// The entry has been overwritten or trimmed.
     Overwritten,
-    /// Its location holds bytes that are no intact entry.
+    /// The entry's location holds bytes that are not an intact entry.
     Corrupt,
     /// The store no longer has the reader's history, or the cluster is stopped, for this reason.
     Diverged(String),
@@ -28,17 +28,17 @@ pub enum EntryLookup {
     Unknown,
 }
 
-/// The journal entries that a cluster shares. A result is final: no failover that loses nothing
-/// acknowledged can contradict it. A method that returns a [`Result`] fails if a request does.
+/// The entries of a cluster journal. A result is final: a failover can contradict a result only if
+/// it loses acknowledged writes. A method that returns a [`Result`] fails if a request does.
 pub trait JournalStore: Debug + Send + Sync {
-    /// Appends an entry to the journal that ends at `end`, unless it has continued.
+    /// Appends an entry to the journal that ends at `end`, unless the journal has grown since.
     fn append(&self, end: JournalEnd, entry: Bytes) -> BoxFuture<'_, PutResponse>;
 
     /// Reads the entry at a position, for a reader that has applied everything before `applied`.
     fn read(&self, position: Position, applied: JournalEnd) -> BoxFuture<'_, EntryLookup>;
 
     /// Returns whether a request of bounded size finds the entry with this position and checksum.
-    /// If it does not, only [`read`](Self::read) can tell.
+    /// After `false`, only [`read`](Self::read) can tell whether the entry exists.
     fn confirms(&self, _position: Position, _checksum: u32) -> BoxFuture<'_, bool> {
         Box::pin(ready(false))
     }
@@ -46,7 +46,7 @@ pub trait JournalStore: Debug + Send + Sync {
     /// Searches beyond a position without an entry, and returns the position of a near entry.
     fn find_entry_after(&self, position: Position) -> BoxFuture<'_, Result<Option<Position>>>;
 
-    /// Records that a snapshot replaces the entries before `end`, and deletes the old ones. A store
+    /// Records that a snapshot replaces the entries before `end`, and deletes old entries. A store
     /// that overwrites entries has nothing to do.
     fn trim(&self, _snapshot: ObjectLocation, _end: JournalEnd) -> BoxFuture<'_, Result<()>> {
         Box::pin(ready(Ok(())))
@@ -58,7 +58,7 @@ pub trait JournalStore: Debug + Send + Sync {
     }
 
     /// Makes all brokers stop until the next [anchor](Self::append_anchor). Only a database needs
-    /// this, since a failover can leave it without any other trace of what was lost.
+    /// this, because after a failover the database may have no other trace of what was lost.
     fn halt<'a>(&'a self, _reason: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(ready(Ok(())))
     }

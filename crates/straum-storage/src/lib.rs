@@ -1,6 +1,20 @@
-//! The storage that a cluster shares: immutable objects, and the latest journal entries. Each is
-//! in a bucket or in PostgreSQL. Apart from verifying entries, this module never interprets their
-//! contents.
+//! The storage of a cluster: the latest entries of the cluster journal, and immutable objects (data
+//! objects and segments). Each of the two is in a bucket or in PostgreSQL.
+//!
+//! Start at [`cluster_storage`], which opens both as the operator's URLs say.
+//!
+//! - Journal entries: [`journal_store`] is the interface. [`ring`] implements it in a bucket, and
+//!   [`postgres`] in a table.
+//! - Objects: [`Store`], in this file, reads them through `cache` and `disk_cache`. Beneath it is
+//!   an [`ObjectStore`]: a client from `cloud`, whose HTTP requests pass through [`requests`]; a
+//!   local directory (with `local_lock`) or memory, inside [`counted`]; or tables in [`postgres`].
+//! - Checks before use: [`location`] checks what the storage holds, and [`probe`] checks that the
+//!   storage gives the guarantees that the journal needs.
+//! - [`bucket`] adapts the storage for `straum storage`, and [`metrics`] counts the requests.
+//!
+//! This crate never interprets an entry or an object, apart from verifying an entry's checksum. It
+//! knows nothing of topics, and never decides what is written or which objects are in use. The
+//! files of a standalone broker belong to `straum-engine`.
 
 pub mod bucket;
 mod cache;
@@ -25,7 +39,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cache::BlockCache;
+use cache::{BlockCache, BlockId};
 use counted::CountedStore;
 use disk_cache::DiskCache;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -48,6 +62,9 @@ use crate::metrics::StorageMetrics;
 /// The part size of a segment's multipart upload, in bytes.
 const PART_BYTES: usize = 8 * 1024 * 1024;
 
+/// The parts of a segment that a broker has in flight: one is uploaded while the next is built.
+const MAX_CONCURRENT_PARTS: usize = 2;
+
 /// The number of cache blocks that one request prefetches (4 MiB).
 const BLOCKS_PER_PREFETCH: u64 = 8;
 
@@ -59,7 +76,8 @@ const MAX_CONCURRENT_HEADS: usize = 32;
 pub enum StoreOpenError {
     /// The URL is malformed.
     #[error(
-        "invalid URL: {0}; expected postgres://HOST/DATABASE, s3://BUCKET/PREFIX or file:///DIRECTORY"
+        "invalid URL: {0}; expected postgres://HOST/DATABASE, s3://BUCKET/PREFIX or \
+         file:///DIRECTORY"
     )]
     InvalidUrl(#[from] url::ParseError),
     /// The URL does not name a supported kind of storage.
@@ -72,7 +90,10 @@ pub enum StoreOpenError {
     #[error("cannot create the directory: {0}")]
     Directory(#[from] io::Error),
     /// This environment variable selects an AWS profile, and there are no other credentials.
-    #[error("{0} is set, but AWS profiles are not supported; {hint}", hint = cloud::AWS_CREDENTIALS_HINT)]
+    #[error(
+        "{0} is set, but AWS profiles are not supported; {hint}",
+        hint = cloud::AWS_CREDENTIALS_HINT
+    )]
     AwsProfile(&'static str),
     /// The provider's settings in the environment are invalid.
     #[error(transparent)]
@@ -187,7 +208,12 @@ impl Store {
     pub async fn put(&self, location: ObjectLocation, bytes: Bytes) -> PutResponse {
         let result = self.put_immutable(location, bytes).await;
         result.unwrap_or_else(|error| {
-            tracing::warn!(store = ?self, path = %location.object_key(), %error, "object storage write failed; produce requests are delayed");
+            tracing::warn!(
+                store = ?self,
+                path = %location.object_key(),
+                %error,
+                "object storage write failed; produce requests are delayed"
+            );
             PutResponse::Unknown
         })
     }
@@ -201,7 +227,8 @@ impl Store {
         let mode = if self.uses_conditional_puts { PutMode::Create } else { PutMode::Overwrite };
         match self.put_object(&path, bytes.clone().into(), mode).await {
             Ok(_) => {
-                // With a database, consumers have usually read a segment's records from memory.
+                // With a database (no conditional puts), a new segment is not worth caching:
+                // consumers have usually read its records from memory already.
                 if self.uses_conditional_puts || matches!(location, ObjectLocation::Data { .. }) {
                     self.cache.insert(location, &bytes);
                 }
@@ -301,6 +328,7 @@ impl Store {
         let _in_runtime = self.runtime.enter();
         let upload = self.runtime.block_on(self.inner.put_multipart(&path)).map_err(failed)?;
         let mut upload = WriteMultipart::new_with_chunk_size(upload, PART_BYTES);
+
         let mut put_all = || {
             while let Some(part) = next()? {
                 upload.put(part.into());
@@ -309,7 +337,8 @@ impl Store {
             Ok(())
         };
         if let Err(error) = put_all() {
-            self.runtime.block_on(upload.abort()).ok(); // If this fails, the parts are left to expire.
+            // If the abort fails, the parts are left to expire.
+            self.runtime.block_on(upload.abort()).ok();
             return Err(error);
         }
         self.runtime.block_on(upload.finish()).map(|_| ()).map_err(failed)
@@ -334,8 +363,8 @@ impl Store {
         checks.try_filter_map(|missing| std::future::ready(Ok(missing))).try_collect().await
     }
 
-    /// Lists the data objects and segments that are older than `age` by the storage's clock. It
-    /// leaves out those that are known to be in use, of which there may be millions.
+    /// Lists the data objects and segments that are older than `age` by the storage's clock.
+    /// Omits the objects that are known to be in use, of which there may be millions.
     ///
     /// # Errors
     /// Fails if a request fails.
@@ -349,6 +378,7 @@ impl Store {
         let is_selected = |location, meta: &ObjectMeta| {
             now_ms.saturating_sub(last_modified_ms(meta)) >= age_ms && !is_in_use(location)
         };
+
         let mut old = Vec::new();
         for kind in ["data", "segment"] {
             let found = self.list(kind, is_selected).await?;
@@ -362,7 +392,12 @@ impl Store {
     pub async fn delete(&self, locations: Vec<ObjectLocation>) {
         for location in locations {
             if let Err(error) = self.delete_object(&self.object_key(location)).await {
-                tracing::warn!(store = ?self, path = %location.object_key(), %error, "failed to delete an object");
+                tracing::warn!(
+                    store = ?self,
+                    path = %location.object_key(),
+                    %error,
+                    "failed to delete an object"
+                );
             }
         }
     }
@@ -374,21 +409,24 @@ impl BlockingObjectStore for Store {
         parts: &[(ObjectLocation, Range<u64>)],
         consume: &mut dyn FnMut(&[u8]),
     ) -> io::Result<()> {
-        // The parts that start in one block are read together, before it can be evicted.
+        // The parts that start in one block are read together, before the block can be evicted.
         let mut results = vec![Bytes::new(); parts.len()];
         let mut blocks = BTreeMap::<_, Vec<_>>::new();
         for ((location, range), result) in parts.iter().zip(&mut results) {
-            let block = (*location, range.start / cache::BLOCK_BYTES);
+            let block = BlockId { location: *location, index: range.start / cache::BLOCK_BYTES };
             blocks.entry(block).or_default().push((range, result));
         }
-        let reads = stream::iter(blocks).map(|((location, _), parts)| async move {
-            // The last part may extend into the next block, and then requests both at once.
+
+        let reads = stream::iter(blocks).map(|(block, parts)| async move {
+            // Only the last part is likely to extend into the next block. Reading that part first
+            // requests both blocks at once.
             for (range, result) in parts.into_iter().rev() {
-                *result = self.read_range(location, range.clone()).await?;
+                *result = self.read_range(block.location, range.clone()).await?;
             }
             io::Result::Ok(())
         });
         self.runtime.block_on(reads.buffer_unordered(cache::MAX_REQUESTS).try_collect::<()>())?;
+
         for part in results {
             consume(&part);
         }
@@ -396,7 +434,7 @@ impl BlockingObjectStore for Store {
     }
 
     fn prefetch(&self, location: ObjectLocation, range: Range<u64>) {
-        if !self.cache.has_room_to_prefetch() {
+        if !self.cache.is_large_enough_to_prefetch() {
             return;
         }
         let end = range.end.div_ceil(cache::BLOCK_BYTES);
@@ -424,6 +462,6 @@ impl BlockingObjectStore for Store {
         location: ObjectLocation,
         next: &mut dyn FnMut() -> Result<Option<Vec<u8>>, ReadError>,
     ) -> Result<(), ReadError> {
-        self.upload(location, 2, next) // One part is uploaded while the next is built.
+        self.upload(location, MAX_CONCURRENT_PARTS, next)
     }
 }

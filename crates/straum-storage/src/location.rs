@@ -25,8 +25,8 @@ pub enum LocationError {
     NoCluster,
     /// A `--store` location holds this file of a standalone broker.
     #[error(
-        "it holds the files of a data directory, such as {0}, which --store cannot read; name it by its \
-         path (for `straum serve`, with --data-dir), or copy it to an empty location with \
+        "it holds the files of a data directory, such as {0}, which --store cannot read; name it \
+         by its path (for `straum serve`, with --data-dir), or copy it to an empty location with \
          `straum storage copy FROM TO`"
     )]
     DataDirectory(String),
@@ -54,14 +54,14 @@ pub enum LocationError {
     ForeignJournal(String),
     /// The database holds the journal of a bucket, which is not the one that was given.
     #[error(
-        "this schema holds the journal of the bucket {0}; name that bucket and pass the database as \
-         --journal, or choose an empty schema with ?schema=NAME"
+        "this schema holds the journal of the bucket {0}; name that bucket and pass the database \
+         as --journal, or choose an empty schema with ?schema=NAME"
     )]
     OtherBucket(String),
     /// The database holds a whole cluster, and a bucket was given.
     #[error(
-        "this schema holds a whole cluster; use its URL without a bucket, or choose an empty schema \
-         with ?schema=NAME"
+        "this schema holds a whole cluster; use its URL without a bucket, or choose an empty \
+         schema with ?schema=NAME"
     )]
     NoBucket,
     /// The bucket that the journal with this id has used lacks its marker.

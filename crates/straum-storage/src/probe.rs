@@ -34,11 +34,13 @@ impl fmt::Display for ProbeError {
         match self {
             Self::WrongWinnerCount(count) => write!(
                 f,
-                "conditional writes are not atomic: {count} of {CONCURRENT_PUTS} concurrent writes to one object succeeded, \
-                so records would be lost; a newer version of the object storage may support conditional writes"
+                "conditional writes are not atomic: {count} of {CONCURRENT_PUTS} concurrent writes \
+                 to one object succeeded, so records would be lost; a newer version of the object \
+                 storage may support conditional writes"
             ),
             Self::StaleRead => f.write_str(
-                "a read did not return the latest write, so records would be lost; check for a cache in front of the object storage",
+                "a read did not return the latest write, so records would be lost; check for a \
+                 cache in front of the object storage",
             ),
             Self::ConditionIgnored => f.write_str(
                 "the object storage ignored the precondition of a write, so records would be lost; \

@@ -1,6 +1,9 @@
 //! Deadlines, retries, hedging and metrics for every HTTP request to object storage. This layer is
 //! beneath the provider's client, so it sees each list page and each part of a multipart upload.
 //!
+//! An *attempt* sends a request once. A *retry* is an attempt after a failure, and a *hedge* is an
+//! attempt that runs beside a slow attempt.
+//!
 //! Any request may reach the storage more than once, even after it has returned. A conditional put
 //! may therefore fail on the object that it has itself written.
 
@@ -26,8 +29,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, warn};
 
-use crate::metrics::StorageMetrics;
-use crate::metrics::StoreRequestKind;
+use crate::metrics::{StorageMetrics, StoreRequestKind};
 
 /// How long an attempt waits for the response, or for the next bytes of it.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,13 +48,16 @@ const MIN_BACKOFF: Duration = Duration::from_millis(50);
 /// The longest backoff, which bounds the time to notice that an outage has ended.
 pub(super) const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
-/// After this many consecutive failures, all requests of a kind share one retry or hedge per
-/// [`MAX_BACKOFF`]. The journal repeats its requests too, and the two must not multiply.
+/// After this many consecutive failures, all requests of a kind together get one retry or hedge
+/// per [`MAX_BACKOFF`]. The journal repeats its requests too, and the two must not multiply.
 const OUTAGE_FAILURES: u32 = 8;
 
 /// The bounds of the delay before a hedge. The upper bound grows with the size of the transfer.
 const MIN_HEDGE_DELAY: Duration = Duration::from_secs(1);
 const MAX_HEDGE_DELAY: Duration = Duration::from_secs(3);
+
+/// A request is hedged once it has taken this many times as long as similar requests.
+const HEDGE_LATENCY_FACTOR: u32 = 3;
 
 /// The rate that is assumed until a transfer of a similar size has been measured.
 const INITIAL_BYTES_PER_SECOND: u64 = 4 << 20;
@@ -60,10 +65,15 @@ const INITIAL_BYTES_PER_SECOND: u64 = 4 << 20;
 /// The maximum number of hedges in flight for one attempt.
 const MAX_HEDGES: usize = 3;
 
-/// The budget for hedges in flight. A hedge takes one permit, and one more per MiB, up to
-/// [`MAX_PERMITS_PER_HEDGE`]: only one large hedge runs at a time, and small ones still fit.
+/// The budget for hedges in flight. A hedge takes one permit, and one more per
+/// [`BYTES_PER_HEDGE_PERMIT`], up to [`MAX_PERMITS_PER_HEDGE`].
 const HEDGE_PERMITS: usize = 9;
+const BYTES_PER_HEDGE_PERMIT: usize = 1 << 20;
 const MAX_PERMITS_PER_HEDGE: u32 = 5;
+
+// Only one large hedge runs at a time, and small hedges still fit beside it.
+const _: () = assert!(2 * MAX_PERMITS_PER_HEDGE as usize > HEDGE_PERMITS);
+const _: () = assert!((MAX_PERMITS_PER_HEDGE as usize) < HEDGE_PERMITS);
 
 /// How often a pending request checks whether it needs a hedge.
 const HEDGE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -83,6 +93,9 @@ const MAX_ABANDONED_BYTES: usize = 48 << 20;
 /// More than a journal entry or a data object usually has, and less than a full segment.
 const LARGE_UPLOAD_BYTES: usize = 5 << 20;
 
+/// Transfers below this size in bytes all take about as long.
+const SMALL_TRANSFER_BYTES: usize = 64 << 10;
+
 /// An HTTP client that applies the request policy to another.
 #[derive(Debug)]
 pub struct RetryingClient {
@@ -94,7 +107,8 @@ pub struct RetryingClient {
     metrics: StorageMetrics,
 }
 
-/// A part of an upload's body. Its frames share it, so that it is known when the last is dropped.
+/// A part of an upload's body. Each frame of the part keeps the `Arc` alive, so a `Weak` shows when
+/// the last frame has been dropped.
 struct BodyPart(Arc<Bytes>);
 
 impl AsRef<[u8]> for BodyPart {
@@ -104,13 +118,16 @@ impl AsRef<[u8]> for BodyPart {
 }
 
 /// Adds the parts of a body to [`RetryingClient::ended_uploads`] when it is dropped.
-struct UploadGuard<'a>(&'a RetryingClient, Vec<Weak<Bytes>>);
+struct UploadGuard<'a> {
+    client: &'a RetryingClient,
+    parts: Vec<Weak<Bytes>>,
+}
 
 impl Drop for UploadGuard<'_> {
     fn drop(&mut self) {
-        let mut ended = self.0.ended_uploads.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ended = self.client.ended_uploads.lock().unwrap_or_else(PoisonError::into_inner);
         ended.retain(|part| part.strong_count() > 0);
-        ended.append(&mut self.1);
+        ended.append(&mut self.parts);
     }
 }
 
@@ -120,6 +137,7 @@ struct History {
     /// The moving average of the duration, by [`size_class`].
     latency: HashMap<u32, Duration>,
     consecutive_failures: u32,
+    /// When the last retry or hedge was admitted.
     repeated_at: Option<Instant>,
 }
 
@@ -165,9 +183,9 @@ impl RetryingClient {
 
     /// Waits until a put may start, and splits its payload into frames without copying it.
     async fn start_upload(&self, body: &mut HttpRequestBody) -> Result<UploadGuard<'_>, HttpError> {
-        let mut guard = UploadGuard(self, Vec::new());
-        let mut frames = Vec::new();
-        // Other bodies are contiguous, and have no `Content-Length` header yet.
+        let mut guard = UploadGuard { client: self, parts: Vec::new() };
+        // A contiguous body is not the payload of a put. It has no `Content-Length` header yet, so
+        // it must stay as it is.
         if body.as_bytes().is_some() {
             return Ok(guard);
         }
@@ -176,9 +194,11 @@ impl RetryingClient {
         {
             sleep(HEDGE_CHECK_INTERVAL).await;
         }
+
+        let mut frames = Vec::new();
         while let Some(frame) = body.frame().await {
             let part = Arc::new(frame?.into_data().unwrap_or_default());
-            guard.1.push(Arc::downgrade(&part));
+            guard.parts.push(Arc::downgrade(&part));
             let data = Bytes::from_owner(BodyPart(part));
             frames.extend(data.chunks(UPLOAD_FRAME_BYTES).map(|frame| data.slice_ref(frame)));
         }
@@ -194,6 +214,7 @@ impl RetryingClient {
                 Err(error) if error.is_transient() => error,
                 result => return result,
             };
+
             let kind = request.kind;
             let url = request.url();
             if error.is_throttling() {
@@ -204,9 +225,11 @@ impl RetryingClient {
                 // Healthy servers close pooled connections.
                 debug!(?kind, url, %error, "object storage request failed; retrying");
             }
+
             let deadline = *deadline.get_or_insert(Instant::now() + RETRY_WINDOW);
             loop {
-                sleep(backoff.mul_f64(0.5 + fastrand::f64() / 2.0)).await;
+                let jitter = 0.5 + fastrand::f64() / 2.0;
+                sleep(backoff.mul_f64(jitter)).await;
                 backoff = (2 * backoff).min(MAX_BACKOFF);
                 if Instant::now() >= deadline {
                     return Err(error);
@@ -219,20 +242,24 @@ impl RetryingClient {
     }
 
     /// Sends a request, and sends it again while the first attempt is overdue. Returns the first
-    /// response, or the last error. The first attempt continues, so a slow transfer is not restarted.
+    /// response, or the last error. The first attempt continues, so a slow transfer is not
+    /// restarted.
     async fn send_with_hedges(&self, request: &Request) -> Result<HttpResponse, AttemptError> {
         let started_at = Instant::now();
         let attempt = |permit: Option<_>| async move {
-            // A hedge that hangs must make way for another, and each gets about twice as long.
+            // A hedge that hangs must make way for another hedge. Its upload may take as long as
+            // the request has taken so far, so each hedge gets about twice the time of the last.
             let is_hedge = permit.is_some();
             let max_upload_time = if is_hedge { started_at.elapsed() } else { Duration::MAX };
             (is_hedge, self.attempt(request, max_upload_time, permit).await)
         };
+
         let mut attempts = FuturesUnordered::from_iter([attempt(None)]);
         let mut sent_at = started_at;
         let mut may_hedge = !request.is_assembly();
         loop {
             match timeout(HEDGE_CHECK_INTERVAL, attempts.next()).await {
+                // Once the first attempt has failed, only the running hedges are awaited.
                 Ok(Some((is_hedge, Err(_)))) if !attempts.is_empty() => may_hedge &= is_hedge,
                 Ok(Some((_, result))) => return result,
                 _ if may_hedge && attempts.len() <= MAX_HEDGES => {
@@ -253,7 +280,7 @@ impl RetryingClient {
 
     fn admit_hedge(&self, request: &Request, sent_at: Instant) -> Option<SemaphorePermit<'_>> {
         let bytes = request.bytes.load(Ordering::Relaxed);
-        let permits = u32::try_from(1 + (bytes >> 20)).unwrap_or(u32::MAX);
+        let permits = u32::try_from(1 + bytes / BYTES_PER_HEDGE_PERMIT).unwrap_or(u32::MAX);
         self.with_history(request, |history| {
             if sent_at.elapsed() < history.hedge_delay(bytes) {
                 return None;
@@ -299,6 +326,7 @@ impl RetryingClient {
         let response = self.client.execute(request.http.clone());
         let limit = stall_timeout + upload_time.min(max_upload_time);
         let (head, body) = within(limit, response).await?.into_parts();
+
         let size = body.size_hint().lower();
         let body = watch_body(body, stall_timeout, request.kind, self.metrics.clone());
         if is_failure(head.status) {
@@ -308,11 +336,13 @@ impl RetryingClient {
         if size > MAX_BUFFERED_BYTES {
             return Ok(HttpResponse::from_parts(head, body));
         }
+
         request.bytes.fetch_max(usize::try_from(size).unwrap_or(usize::MAX), Ordering::Relaxed);
         let bytes = body.collect().await?.to_bytes();
         let needs_code = request.http.method() == Method::GET || !bytes.is_empty();
         if head.status == StatusCode::NOT_FOUND && needs_code {
-            // A proxy without a backend also responds with 404. Believing it would stop the broker.
+            // A proxy without a backend also responds with 404, but without the provider's error
+            // code. Taking that for a missing object would stop the broker.
             let text = String::from_utf8_lossy(&bytes);
             if !["<Code>", "NoSuchKey"].iter().any(|code| text.contains(code)) {
                 return Err(AttemptError::Status(head.status, text.into()));
@@ -351,12 +381,13 @@ impl History {
     fn record_success(&mut self, bytes: usize, elapsed: Duration) {
         self.consecutive_failures = 0;
         let mean = self.latency.entry(size_class(bytes)).or_insert(elapsed);
+        // An exponential moving average, in which the newest duration counts a quarter.
         *mean = (3 * *mean + elapsed) / 4;
     }
 
     fn hedge_delay(&self, bytes: usize) -> Duration {
         let delay = match self.latency.get(&size_class(bytes)) {
-            Some(mean) => 3 * *mean,
+            Some(mean) => HEDGE_LATENCY_FACTOR * *mean,
             None => MIN_HEDGE_DELAY + transfer_time(bytes, INITIAL_BYTES_PER_SECOND),
         };
         delay.clamp(MIN_HEDGE_DELAY, MAX_HEDGE_DELAY + transfer_time(bytes, MIN_BYTES_PER_SECOND))
@@ -402,20 +433,28 @@ impl AttemptError {
     }
 
     fn is_throttling(&self) -> bool {
-        matches!(self, Self::Status(status, _) if matches!(status.as_u16(), 429 | 503))
+        matches!(
+            self,
+            Self::Status(StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE, _)
+        )
     }
 }
 
 /// Returns whether a status is an error, other than an absent object or range, or a lost race.
 fn is_failure(status: StatusCode) -> bool {
-    status.as_u16() >= 400 && !matches!(status.as_u16(), 404 | 409 | 412 | 416)
+    let is_absent = matches!(status, StatusCode::NOT_FOUND | StatusCode::RANGE_NOT_SATISFIABLE);
+    let is_lost_race = matches!(status, StatusCode::CONFLICT | StatusCode::PRECONDITION_FAILED);
+    status >= StatusCode::BAD_REQUEST && !is_absent && !is_lost_race
 }
 
+/// Returns whether an attempt that failed with this status and body is worth a retry.
 fn is_transient(status: StatusCode, text: &str) -> bool {
-    match status.as_u16() {
-        400 => text.contains("<Code>RequestTimeout</Code>"), // S3's form of 408.
-        501 => false,
-        status => matches!(status, 404 | 408 | 429 | 500..),
+    match status {
+        StatusCode::BAD_REQUEST => text.contains("<Code>RequestTimeout</Code>"), // S3's 408.
+        StatusCode::NOT_IMPLEMENTED => false,
+        // A 404 fails an attempt only if it seems to come from a proxy.
+        StatusCode::NOT_FOUND | StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => true,
+        _ => status >= StatusCode::INTERNAL_SERVER_ERROR,
     }
 }
 
@@ -434,9 +473,9 @@ fn has_parameter(http: &HttpRequest, prefix: &str) -> bool {
     http.uri().query().unwrap_or_default().split('&').any(|pair| pair.starts_with(prefix))
 }
 
-/// Groups sizes that differ by less than a factor of two. All below 64 KiB take about as long.
+/// Groups sizes that differ by less than a factor of two. All small transfers are in class 0.
 fn size_class(bytes: usize) -> u32 {
-    (bytes >> 15).max(1).ilog2()
+    (bytes / SMALL_TRANSFER_BYTES).checked_ilog2().map_or(0, |doublings| doublings + 1)
 }
 
 fn transfer_time(bytes: usize, bytes_per_second: u64) -> Duration {

@@ -1,8 +1,8 @@
 //! The journal store on object storage: a ring of the latest entries.
 //!
-//! Entry *n* is stored in slot *n* modulo [`RING_ENTRIES`], prefixed with its 8-byte position. It
-//! can only replace an earlier entry, so a broker that was paused for a lap or more finds its
-//! position taken.
+//! Entry *n* is stored in slot *n* modulo [`RING_ENTRIES`], prefixed with its 8-byte position. A
+//! *lap* is one pass over all slots. An entry can only replace an earlier entry, so a broker that
+//! was paused for a lap or more finds its position taken.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -25,10 +25,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::journal_store::{EntryLookup, JournalStore};
 use super::probe::ProbeError;
-use super::{Store, object_version};
+use super::{Store, last_modified_ms, object_version};
 
 /// The number of entries in the ring. A new entry overwrites the oldest.
 pub const RING_ENTRIES: u64 = 1 << 16;
+
+/// The size of the little-endian position that precedes the entry in a slot, in bytes.
+const PREFIX_BYTES: usize = size_of::<Position>();
 
 /// The number of attempts to put an anchor whose outcome stays unknown.
 const MAX_ANCHOR_ATTEMPTS: usize = 5;
@@ -36,15 +39,19 @@ const MAX_ANCHOR_ATTEMPTS: usize = 5;
 /// The number of slots that a search for later entries lists: twice the entries that normally
 /// follow the newest segment.
 const SEARCHED_SLOTS: usize = 2_048;
+
 /// The number of nearest, and of most recently modified, slots that such a search reads.
 const SAMPLED_SLOTS: usize = 3;
 
 /// The size in bytes up to which transferring an entry again costs about as much as any request.
 pub const SMALL_ENTRY_BYTES: usize = 32 << 10;
 
-/// A broker that catches up reads dozens of entries at once, without knowing their sizes. Of those
-/// above this size in bytes, it holds only the next few and as many later ones.
+/// An entry above this size in bytes is large. A broker that catches up reads dozens of entries at
+/// once, without knowing their sizes, so the number of large entries in memory must be limited.
 const LARGE_ENTRY_BYTES: u64 = 512 << 10;
+
+/// This many entries after the last applied entry are read whatever their size. Of the later
+/// entries, at most this many large ones are in memory at a time.
 const MAX_LARGE_READS: u8 = 3;
 
 /// An entry that counts toward [`MAX_LARGE_READS`] until it is dropped.
@@ -65,8 +72,9 @@ enum Slot {
     Missing,
     /// The entry at this position. The bytes are unverified if another position was asked for.
     Holds(Position, Bytes),
-    /// No intact entry. `is_same_lap` is whether it is known to be of the requested lap.
+    /// An object that is not an intact entry.
     Corrupt {
+        /// Whether the object is known to have been written in the requested lap.
         is_same_lap: bool,
     },
 }
@@ -78,7 +86,8 @@ impl Slot {
         let corrupt =
             Self::Corrupt { is_same_lap: position < RING_ENTRIES || prefix == Some(position) };
         let Some(prefix) = prefix else { return corrupt };
-        let entry = object.split_off(8);
+        let entry = object.split_off(PREFIX_BYTES);
+
         let previous_lap = position.checked_sub(RING_ENTRIES);
         let stated = Some(prefix).filter(|prefix| prefix % RING_ENTRIES == position % RING_ENTRIES);
         // The checksum covers the position, so it also identifies an entry with a corrupt prefix.
@@ -87,10 +96,47 @@ impl Slot {
             Ok(_) => true,
             Err(error) => stated == Some(*candidate) && matches!(error, FormatError::Version(_)),
         });
+
         // Nobody needs the entry of the previous lap anymore, so it may be corrupt.
         let stored = verified.or(stated.filter(|stated| Some(*stated) == previous_lap));
         stored.map_or(corrupt, |stored| Self::Holds(stored, entry))
     }
+}
+
+/// The version of the object in a slot, which a conditional put needs to replace the object.
+#[derive(Debug)]
+struct KnownVersion {
+    /// The position of the entry in that object.
+    position: Position,
+    version: UpdateVersion,
+}
+
+/// A slot that a listing has found.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ListedSlot {
+    slot: u64,
+    modified_ms: u64,
+}
+
+/// Whether an entry may be written to its slot.
+enum PutDecision {
+    /// Write with this precondition.
+    Write(PutMode),
+    /// Do not write, and give this response.
+    Refuse(PutResponse),
+}
+
+/// Chooses which of the listed slots to read: the nearest slots, the slots at doubling distances,
+/// and the most recently modified slots. `listed` is ordered by distance.
+fn sample_slots(mut listed: Vec<ListedSlot>) -> Vec<u64> {
+    let is_sampled = |index: &usize| *index < SAMPLED_SLOTS || index.is_power_of_two();
+    let mut sampled: Vec<_> =
+        (0..listed.len()).filter(is_sampled).map(|index| listed[index].slot).collect();
+    listed.sort_by_key(|listed| listed.modified_ms);
+    sampled.extend(listed.iter().rev().take(SAMPLED_SLOTS).map(|listed| listed.slot));
+    sampled.sort_unstable();
+    sampled.dedup();
+    sampled
 }
 
 /// A journal in object storage that supports conditional writes.
@@ -98,7 +144,7 @@ impl Slot {
 pub struct Ring {
     store: Arc<Store>,
     /// The known object versions of entries, by slot.
-    versions: Mutex<BTreeMap<u64, (Position, UpdateVersion)>>,
+    versions: Mutex<BTreeMap<u64, KnownVersion>>,
     large_reads: Arc<Semaphore>,
 }
 
@@ -165,44 +211,46 @@ impl Ring {
 
     /// Creates the entry at a position, unless it exists or existed.
     async fn put_entry(&self, position: Position, entry: Bytes) -> Result<PutResponse> {
-        let mode = match self.put_mode(position).await? {
-            Ok(mode) => mode,
-            Err(response) => return Ok(response),
+        let mode = match self.decide_put(position).await? {
+            PutDecision::Write(mode) => mode,
+            PutDecision::Refuse(response) => return Ok(response),
         };
         let was_missing = position >= RING_ENTRIES && mode == PutMode::Create;
         let response = self.write_slot(position, entry, mode).await?;
-        // A slot that something has deleted does not show whether the ring has passed it. Then the
-        // entry counts only if the one before it has not been overwritten.
+        // After the first lap, a slot is missing only if something has deleted its object. Such a
+        // slot does not show whether the ring has passed `position`, so the new entry counts only
+        // if the preceding entry has not been overwritten.
         if was_missing && response == PutResponse::Created && self.is_lapped(position).await? {
             return Ok(PutResponse::Unknown);
         }
         Ok(response)
     }
 
+    /// Returns whether a later lap has overwritten the entry that precedes `position`.
     async fn is_lapped(&self, position: Position) -> Result<bool> {
-        Ok(
-            matches!(self.read_slot(position - 1).await?, Slot::Holds(stored, _) if stored > position),
-        )
+        debug_assert!(position >= RING_ENTRIES, "only asked after the first lap");
+        let preceding = self.read_slot(position - 1).await?;
+        Ok(matches!(preceding, Slot::Holds(stored, _) if stored > position))
     }
 
-    /// Returns the precondition for writing an entry, or the response if it must not be written.
-    async fn put_mode(
-        &self,
-        position: Position,
-    ) -> Result<std::result::Result<PutMode, PutResponse>> {
+    async fn decide_put(&self, position: Position) -> Result<PutDecision> {
+        use PutDecision::{Refuse, Write};
         if position < RING_ENTRIES {
-            return Ok(Ok(PutMode::Create));
+            return Ok(Write(PutMode::Create));
         }
         if let Some(version) = self.replaceable_version(position) {
-            return Ok(Ok(PutMode::Update(version)));
+            return Ok(Write(PutMode::Update(version)));
         }
         Ok(match self.read_slot(position).await? {
-            Slot::Missing if self.is_lapped(position).await? => Err(PutResponse::Unknown),
-            Slot::Missing => Ok(PutMode::Create),
-            Slot::Holds(stored, _) if stored < position => {
-                self.replaceable_version(position).map(PutMode::Update).ok_or(PutResponse::Unknown)
-            }
-            Slot::Holds(..) | Slot::Corrupt { .. } => Err(PutResponse::AlreadyExists),
+            Slot::Missing if self.is_lapped(position).await? => Refuse(PutResponse::Unknown),
+            Slot::Missing => Write(PutMode::Create),
+            // The read has recorded the version, but a concurrent request may have replaced it.
+            Slot::Holds(stored, _) if stored < position => match self.replaceable_version(position)
+            {
+                Some(version) => Write(PutMode::Update(version)),
+                None => Refuse(PutResponse::Unknown),
+            },
+            Slot::Holds(..) | Slot::Corrupt { .. } => Refuse(PutResponse::AlreadyExists),
         })
     }
 
@@ -235,48 +283,47 @@ impl Ring {
     /// Returns the version of the earlier entry in the slot of `position`, if it is known.
     fn replaceable_version(&self, position: Position) -> Option<UpdateVersion> {
         let versions = self.versions.lock().unwrap_or_else(PoisonError::into_inner);
-        let (stored, version) = versions.get(&(position % RING_ENTRIES))?;
-        (*stored < position).then(|| version.clone())
+        let known = versions.get(&(position % RING_ENTRIES))?;
+        (known.position < position).then(|| known.version.clone())
     }
 
     fn record_version(&self, position: Position, version: Option<UpdateVersion>) {
         let mut versions = self.versions.lock().unwrap_or_else(PoisonError::into_inner);
         match version {
-            Some(version) => versions.insert(position % RING_ENTRIES, (position, version)),
+            Some(version) => {
+                versions.insert(position % RING_ENTRIES, KnownVersion { position, version })
+            }
             None => versions.remove(&(position % RING_ENTRIES)),
         };
     }
 
     /// Searches the slots after that of `position` for later entries, and returns the position of
-    /// the nearest one found.
+    /// the nearest entry found.
     ///
     /// A listing does not tell which lap a slot holds, and reading all slots would take too long.
-    /// So this reads the nearest ones that exist, those at doubling distances, and the most
-    /// recently modified ones.
+    /// So this reads only [a sample](sample_slots).
     async fn search_later_entries(&self, position: Position) -> Result<Option<Position>> {
         let slot = position % RING_ENTRIES;
         let mut listed = self.list_slots(Some(slot)).await?;
         if listed.len() < SEARCHED_SLOTS && position + SEARCHED_SLOTS as u64 >= RING_ENTRIES {
-            listed.extend(
-                self.list_slots(None).await?.into_iter().filter(|(other, _)| *other < slot),
-            );
+            // The search wraps around the end of the ring.
+            let from_start = self.list_slots(None).await?;
+            listed.extend(from_start.into_iter().filter(|other| other.slot < slot));
         }
-        let is_sampled = |index: &usize| *index < SAMPLED_SLOTS || index.is_power_of_two();
-        let mut sampled: Vec<_> =
-            (0..listed.len()).filter(is_sampled).map(|index| listed[index].0).collect();
-        listed.sort_by_key(|(_, modified_ms)| *modified_ms);
-        sampled.extend(listed.iter().rev().take(SAMPLED_SLOTS).map(|(slot, _)| *slot));
-        sampled.sort_unstable();
-        sampled.dedup();
+
+        let sampled = sample_slots(listed);
         let positions =
             sampled.iter().map(|other| position + (other + RING_ENTRIES - slot) % RING_ENTRIES);
-        let slots = try_join_all(positions.clone().map(|it| self.read_slot(it))).await?;
+        let reads = positions.clone().map(|candidate| self.read_slot(candidate));
+        let slots = try_join_all(reads).await?;
+
         // A corrupt object of an unknown lap is probably a later entry if it ends a short run of
-        // missing slots. After a long one it would be found again in every lap.
-        let is_missing = slots.iter().any(|slot| matches!(slot, Slot::Corrupt { .. }))
+        // missing slots. After a long run, the same object would be found again in every lap.
+        let starts_in_gap = slots.iter().any(|slot| matches!(slot, Slot::Corrupt { .. }))
             && matches!(self.read_slot(position).await?, Slot::Missing);
         let nearest = positions.clone().min();
-        let after_gap = nearest.filter(|it| is_missing && it - position <= SEARCHED_SLOTS as u64);
+        let after_gap =
+            nearest.filter(|nearest| starts_in_gap && nearest - position <= SEARCHED_SLOTS as u64);
         let later = positions.zip(slots).filter_map(|(candidate, slot)| match slot {
             Slot::Holds(stored, _) if stored > position => Some(stored),
             Slot::Corrupt { is_same_lap } if is_same_lap || after_gap == Some(candidate) => {
@@ -287,8 +334,8 @@ impl Ring {
         Ok(later.min())
     }
 
-    /// Lists the first slots after `after` that exist, in order, with their modification times.
-    async fn list_slots(&self, after: Option<u64>) -> Result<Vec<(u64, u64)>> {
+    /// Lists the first slots after `after` that exist, in order.
+    async fn list_slots(&self, after: Option<u64>) -> Result<Vec<ListedSlot>> {
         let prefix = self.store.key_for_name("entry");
         let listing = match after {
             Some(slot) => self.store.inner.list_with_offset(Some(&prefix), &self.slot_key(slot)),
@@ -297,10 +344,12 @@ impl Ring {
         let slots = listing.try_filter_map(|meta| {
             let slot = meta.location.filename().and_then(|name| name.parse().ok());
             let slot = slot.filter(|slot| *slot < RING_ENTRIES && after < Some(*slot));
-            ready(Ok(slot.map(|slot| (slot, super::last_modified_ms(&meta)))))
+            let modified_ms = last_modified_ms(&meta);
+            ready(Ok(slot.map(|slot| ListedSlot { slot, modified_ms })))
         });
-        // Only a local directory is listed in arbitrary order.
-        let limit = if self.store.lock.is_some() { usize::MAX } else { SEARCHED_SLOTS };
+        // A local directory is listed in arbitrary order, so its whole listing is needed.
+        let is_local_directory = self.store.lock.is_some();
+        let limit = if is_local_directory { usize::MAX } else { SEARCHED_SLOTS };
         let mut slots: Vec<_> = slots.take(limit).try_collect().await?;
         slots.sort_unstable();
         slots.truncate(SEARCHED_SLOTS);
@@ -313,7 +362,12 @@ impl JournalStore for Ring {
         Box::pin(async move {
             self.put_entry(end.position, entry).await.unwrap_or_else(|error| {
                 let path = self.entry_name(end.position);
-                tracing::warn!(store = ?self.store, %path, %error, "object storage write failed; produce requests are delayed");
+                tracing::warn!(
+                    store = ?self.store,
+                    %path,
+                    %error,
+                    "object storage write failed; produce requests are delayed"
+                );
                 PutResponse::Unknown
             })
         })
@@ -332,7 +386,12 @@ impl JournalStore for Ring {
                 Ok(Slot::Holds(..) | Slot::Missing) => EntryLookup::Absent,
                 Ok(Slot::Corrupt { .. }) => EntryLookup::Corrupt,
                 Err(error) => {
-                    tracing::warn!(store = ?self.store, position, %error, "object storage read failed");
+                    tracing::warn!(
+                        store = ?self.store,
+                        position,
+                        %error,
+                        "object storage read failed"
+                    );
                     EntryLookup::Unknown
                 }
             }
@@ -345,6 +404,7 @@ impl JournalStore for Ring {
             let head = self.store.inner.get_range(&key, 0..SMALL_ENTRY_BYTES as u64).await;
             let head = head.unwrap_or_default();
             head.strip_prefix(&position.to_le_bytes()).is_some_and(|entry| {
+                // Only an entry that was read completely can be verified.
                 if head.len() < SMALL_ENTRY_BYTES {
                     entry_checksum(entry, position) == Ok(checksum)
                 } else {
