@@ -92,11 +92,10 @@ async fn authenticate_with_scram(
     // `biws` is the header `n,,` in Base64, which means that there is no channel binding.
     let without_proof = format!("c=biws,r={full_nonce}");
     let auth_message = format!("{client_first},{server_first},{without_proof}").into_bytes();
-    let (proof, signature) =
-        ScramCredential::prove(scram, password, (&salt, iterations), &auth_message);
-    let client_final = format!("{without_proof},p={}", STANDARD.encode(proof));
+    let proof = ScramCredential::prove(scram, password, (&salt, iterations), &auth_message);
+    let client_final = format!("{without_proof},p={}", STANDARD.encode(proof.client_proof));
     let server_final = send_token(connection, client_final.into()).await?;
-    if server_final != format!("v={}", STANDARD.encode(signature)) {
+    if server_final != format!("v={}", STANDARD.encode(proof.server_signature)) {
         return Err(failure(connection, "the broker did not prove that it knows the credential"));
     }
     Ok(())

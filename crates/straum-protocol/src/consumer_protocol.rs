@@ -113,13 +113,22 @@ pub fn read_subscription(bytes: &Bytes) -> Option<Subscription<'_>> {
     Some(Subscription { topics, owned: NamedPartitions(owned.unwrap_or_default()) })
 }
 
-/// Reads an assignment's partitions and user data. All versions have the same layout, and malformed
-/// input is an empty assignment.
-pub fn read_assignment(bytes: &[u8]) -> (NamedPartitions<'_>, &[u8]) {
+/// What the leader has assigned to a member.
+#[derive(Debug, Default)]
+pub struct Assignment<'a> {
+    /// The assigned partitions.
+    pub partitions: NamedPartitions<'a>,
+    /// The assignor's own data; empty if null.
+    pub user_data: &'a [u8],
+}
+
+/// Reads an assignment. All versions have the same layout, and malformed input is an empty
+/// assignment.
+pub fn read_assignment(bytes: &[u8]) -> Assignment<'_> {
     let read = |mut rest| {
         let partitions = NamedPartitions(read_list(&mut rest, read_partitions)?);
         let user_data = read_user_data(&mut rest)?;
-        Some((partitions, user_data))
+        Some(Assignment { partitions, user_data })
     };
     let after_version = bytes.get(size_of::<i16>()..);
     after_version.and_then(read).unwrap_or_default()
@@ -128,7 +137,7 @@ pub fn read_assignment(bytes: &[u8]) -> (NamedPartitions<'_>, &[u8]) {
 /// Returns the topic and index of each partition in an assignment, which any member may have
 /// written.
 pub fn assigned_partitions(assignment: &[u8]) -> impl Iterator<Item = (&str, i32)> {
-    read_assignment(assignment).0.iter().filter_map(|(index, topic)| {
+    read_assignment(assignment).partitions.iter().filter_map(|(index, topic)| {
         // Check the length first, because a name is validated again for each of its partitions.
         let topic =
             Some(topic).filter(|name| name.len() <= MAX_TOPIC_NAME_BYTES && name.is_ascii())?;

@@ -121,6 +121,14 @@ pub struct ScramCredential {
     pub user_id: u64,
 }
 
+/// What a client computes for the last step of the exchange.
+pub struct ScramProof {
+    /// SCRAM's `ClientProof`, which the client sends.
+    pub client_proof: Vec<u8>,
+    /// SCRAM's `ServerSignature`, which the client expects in return.
+    pub server_signature: hmac::Tag,
+}
+
 /// Returns a new salt, or `None` if the system's random number generator fails.
 pub fn random_salt() -> Option<Vec<u8>> {
     secure_random().map(encode_salt)
@@ -197,19 +205,21 @@ impl ScramCredential {
         other.stored_key.ct_eq(&self.stored_key).into()
     }
 
-    /// Computes SCRAM's `ClientProof` for an `AuthMessage`, and the `ServerSignature` to expect in
-    /// return, which takes a few milliseconds.
+    /// Computes a client's proof for SCRAM's `AuthMessage`, which takes a few milliseconds.
     pub fn prove(
         mechanism: ScramMechanism,
         password: &[u8],
         (salt, iterations): (&[u8], u32),
         auth_message: &[u8],
-    ) -> (Vec<u8>, hmac::Tag) {
+    ) -> ScramProof {
         let salted = salt_password(mechanism, salt, iterations, password);
         let credential = Self::new(mechanism, salt, iterations, &salted);
         let signature = mechanism.sign(&credential.stored_key, auth_message);
-        let proof = xor(mechanism.sign(&salted, b"Client Key").as_ref(), signature.as_ref());
-        (proof, mechanism.sign(&credential.server_key, auth_message))
+        let client_key = mechanism.sign(&salted, b"Client Key");
+        ScramProof {
+            client_proof: xor(client_key.as_ref(), signature.as_ref()),
+            server_signature: mechanism.sign(&credential.server_key, auth_message),
+        }
     }
 
     /// Verifies a client's proof. Returns the server's signature, or `None` if the proof is wrong.

@@ -150,8 +150,10 @@ pub struct ClusterStorage {
     pub journal: Arc<dyn JournalStore>,
     /// The data objects and segments.
     pub objects: Arc<Store>,
-    /// The database, if there is one, and the id of its journal.
-    pub database: Option<(Arc<Database>, String)>,
+    /// The database, if there is one.
+    pub database: Option<Arc<Database>>,
+    /// The id of the journal, if it is in a database.
+    journal_id: Option<String>,
 }
 
 impl ClusterStorage {
@@ -159,7 +161,7 @@ impl ClusterStorage {
     pub fn in_bucket(store: Store) -> Self {
         let objects = Arc::new(store);
         let journal = Arc::new(Ring::new(Arc::clone(&objects)));
-        Self { profile: JournalProfile::Bucket, journal, objects, database: None }
+        Self { profile: JournalProfile::Bucket, journal, objects, database: None, journal_id: None }
     }
 
     /// Opens the storage at `urls`. `cache` is the directory and the size in bytes of a disk cache.
@@ -215,7 +217,7 @@ impl ClusterStorage {
             return Err(LocationError::NoCluster.into());
         }
         let journal = Arc::new(PostgresJournal::new(&database, &row));
-        Ok(Self { profile, journal, objects, database: Some((database, row.id)) })
+        Ok(Self { profile, journal, objects, database: Some(database), journal_id: Some(row.id) })
     }
 
     async fn open_ring(objects: Arc<Store>, if_empty: IfEmpty) -> Result<Self, StorageOpenError> {
@@ -236,6 +238,7 @@ impl ClusterStorage {
             journal: Arc::new(ring),
             objects,
             database: None,
+            journal_id: None,
         })
     }
 
@@ -318,7 +321,7 @@ impl ClusterStorage {
         &self,
         mut garbage: Vec<ObjectLocation>,
     ) -> Result<(), StorageOpenError> {
-        if let (JournalProfile::DatabaseAndBucket, Some((_, id))) = (self.profile, &self.database) {
+        if let (JournalProfile::DatabaseAndBucket, Some(id)) = (self.profile, &self.journal_id) {
             // Without conditional writes, two new clusters may both have claimed the bucket.
             match self.objects.read_journal_marker().await? {
                 Some(marker) if marker == *id => {}

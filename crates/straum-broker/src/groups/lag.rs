@@ -146,7 +146,7 @@ impl Assignments {
 
     fn resolve(mut self, image: &MetadataImage) -> PartitionSet {
         for bytes in &self.encoded {
-            let (assigned, _) = read_assignment(bytes);
+            let assigned = read_assignment(bytes).partitions;
             self.ranges.extend(resolve_partitions(assigned, image).ranges());
         }
         PartitionSet::new(self.ranges)

@@ -290,7 +290,7 @@ fn open_clustered(
                 attempts += 1;
             }
             opened => {
-                if let Some((database, _)) = database {
+                if let Some(database) = database {
                     runtime.spawn(database.monitor_durability());
                 }
                 break opened?;
@@ -368,7 +368,7 @@ async fn open_storage(
     let cache = settings.cache_dir.as_deref().map(|dir| (dir, settings.cache_gib * GIB));
     let store = ClusterStorage::open(urls, if_empty, cache, metrics.storage()).await?;
     store.objects.limit_cache(settings.memory().cache_bytes());
-    if let Some((database, _)) = &store.database {
+    if let Some(database) = &store.database {
         database.check_privileges(false).await?;
     }
     Ok(store)

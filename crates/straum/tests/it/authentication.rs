@@ -86,13 +86,13 @@ impl ScramClient<'_> {
         let signed = format!("c=biws,r={}{nonce}", self.nonce_prefix);
         let auth_message = format!("{},{server_first},{signed}", &self.client_first_message()[3..]);
         let salt = (&STANDARD.decode(salt).unwrap()[..], iterations.parse().unwrap());
-        let (proof, _) = ScramCredential::prove(
+        let proof = ScramCredential::prove(
             self.mechanism,
             self.password.as_bytes(),
             salt,
             auth_message.as_bytes(),
         );
-        format!("{signed},p={}", STANDARD.encode(proof))
+        format!("{signed},p={}", STANDARD.encode(proof.client_proof))
     }
 
     /// Runs the SCRAM exchange and returns the final response.

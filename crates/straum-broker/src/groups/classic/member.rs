@@ -92,7 +92,7 @@ impl ClassicMember {
         let metadata = self.metadata(protocol);
         let owned = read_subscription(&metadata).map(|subscription| subscription.owned);
         let Some(owned) = owned.filter(|owned| owned.encoded_bytes() > 0) else { return false };
-        let (assigned, _) = read_assignment(&self.state.assignment);
+        let assigned = read_assignment(&self.state.assignment).partitions;
         owned.encoded_bytes() + assigned.encoded_bytes() > MAX_COMPARED_BYTES
             || !owned.is_subset(assigned)
     }

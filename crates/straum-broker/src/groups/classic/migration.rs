@@ -6,7 +6,9 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::JoinGroupResponse;
 use kafka_protocol::protocol::StrBytes;
 use straum_protocol::batch::StaticApiError;
-use straum_protocol::consumer_protocol::{NamedPartitions, read_assignment, read_subscription};
+use straum_protocol::consumer_protocol::{
+    Assignment, NamedPartitions, read_assignment, read_subscription,
+};
 
 use super::member::{ClassicMember, ClassicState};
 use super::{CONSUMER_PROTOCOL_TYPE, ClassicGroup, ClassicGroupState};
@@ -88,7 +90,8 @@ impl ClassicGroup {
         let mut reason = "its members are not consumers, or have too many topics.";
         let migrate = |member: &ClassicMember| {
             let subscription = read_subscription(&member.info().protocols.first()?.metadata)?;
-            let (assigned, user_data) = read_assignment(&member.state.assignment);
+            let Assignment { partitions: assigned, user_data } =
+                read_assignment(&member.state.assignment);
             if is_consumer && !user_data.is_empty() {
                 reason = CUSTOM_ASSIGNOR_REASON;
                 return None;
