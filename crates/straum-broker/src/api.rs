@@ -14,7 +14,7 @@ mod errors;
 mod groups;
 pub mod in_flight;
 mod queues;
-pub mod records;
+pub(crate) mod records;
 mod security;
 pub mod server;
 pub mod session;
@@ -57,7 +57,7 @@ const REQUEST_BYTES: usize = 3 * 1024;
 
 /// Returns the memory to reserve before a request frame is read, in bytes. It includes one copy of
 /// the frame, in a write batch or in the response.
-pub fn frame_memory_bytes(frame_bytes: usize) -> usize {
+pub(crate) fn frame_memory_bytes(frame_bytes: usize) -> usize {
     REQUEST_BYTES + 2 * frame_bytes
 }
 
@@ -71,7 +71,7 @@ fn decoding_memory_bytes(api: &ApiSpec, shape: RequestShape) -> usize {
 /// Returns whether a request can change the result of a later `Produce` on its connection.
 /// `Produce` is the only API that takes effect before earlier requests are complete, so it has to
 /// wait explicitly for these APIs.
-pub fn affects_later_produce(api_key: i16) -> bool {
+pub(crate) fn affects_later_produce(api_key: i16) -> bool {
     [
         ApiKey::CreateTopics,
         ApiKey::CreatePartitions,
@@ -90,8 +90,8 @@ pub fn affects_later_produce(api_key: i16) -> bool {
     .any(|key| *key as i16 == api_key)
 }
 
-/// Starts handling a request. `memory` must cover [`frame_memory_bytes`]; everything else that the
-/// request needs is added to it here or in [`ApiCall`].
+/// Starts handling a request. `memory` must cover `frame_memory_bytes`; everything else that the
+/// request needs is added to it here or in `ApiCall`.
 ///
 /// Returns `None` if an inter-broker message fails authentication. The connection is then closed
 /// without a warning.

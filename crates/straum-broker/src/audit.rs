@@ -77,7 +77,7 @@ fn to_field(value: impl Display) -> String {
 
 /// Formats items as a comma-separated list that fits in `details`. Each item is truncated, so that
 /// it cannot displace the others. If they are too many, the list ends with "and N more".
-pub fn list(items: impl IntoIterator<Item: Display>) -> String {
+pub(crate) fn list(items: impl IntoIterator<Item: Display>) -> String {
     let mut list = String::new();
     let mut items = items.into_iter();
     while list.len() < MAX_DETAILS_BYTES - 2 * MAX_ITEM_BYTES
@@ -96,7 +96,7 @@ pub fn list(items: impl IntoIterator<Item: Display>) -> String {
 
 /// The limits on the events of one client. Each has a budget of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum RateLimit {
+pub(crate) enum RateLimit {
     /// For failures, and for requests that change nothing of note.
     Strict,
     /// For changes that matter, but that any consumer can make in a loop.
@@ -162,7 +162,7 @@ macro_rules! log_event {
 }
 
 /// Logs a failed authentication. `user` is who the client has claimed to be, if that is known.
-pub fn log_authentication_failure(
+pub(crate) fn log_authentication_failure(
     client: &Client,
     mechanism: &str,
     user: Option<&str>,
@@ -187,7 +187,7 @@ pub fn log_authentication_failure(
 /// The permissions that a request was found to lack. They are denials only if its response says so:
 /// a listing merely omits what the client may not see, and a check may succeed when it is retried.
 #[derive(Debug, Default)]
-pub struct MissingPermissions(Mutex<Vec<MissingPermission>>);
+pub(crate) struct MissingPermissions(Mutex<Vec<MissingPermission>>);
 
 #[derive(Debug, PartialEq, Eq)]
 struct MissingPermission {
@@ -199,7 +199,7 @@ struct MissingPermission {
 
 impl MissingPermissions {
     /// Notes a failed check.
-    pub fn insert(&self, operation: Operation, resource: Resource<'_>) {
+    pub(crate) fn insert(&self, operation: Operation, resource: Resource<'_>) {
         let mut missing = lock(&self.0);
         if missing.len() < MAX_DENIALS_PER_REQUEST {
             let permission = MissingPermission {
@@ -214,7 +214,7 @@ impl MissingPermissions {
     }
 
     /// Logs the missing permissions that have caused one of the `errors` in the response.
-    pub fn log_denials(&self, client: &Client, api_key: i16, errors: &[ResponseError]) {
+    pub(crate) fn log_denials(&self, client: &Client, api_key: i16, errors: &[ResponseError]) {
         let missing = mem::take(&mut *lock(&self.0));
         let suffix = match missing.len() {
             MAX_DENIALS_PER_REQUEST => "; the request may lack more than is logged",
@@ -240,7 +240,7 @@ impl MissingPermissions {
 /// that disconnects cancels its request, but not a write that has been proposed.
 #[derive(Debug, Default)]
 #[must_use = "the change is logged with an unknown outcome unless it is finished"]
-pub struct AuditedChange {
+pub(crate) struct AuditedChange {
     /// `None` if there is nothing to log.
     event: Option<Box<AuditEvent>>,
     rate_limit: Option<RateLimit>,
@@ -248,7 +248,7 @@ pub struct AuditedChange {
 
 impl AuditedChange {
     /// Starts a change. Call this before its write is proposed.
-    pub fn start(
+    pub(crate) fn start(
         client: &Client,
         api_key: i16,
         resource: impl Display,
@@ -265,24 +265,24 @@ impl AuditedChange {
     }
 
     /// Logs nothing if `is_dry_run`.
-    pub fn unless(mut self, is_dry_run: bool) -> Self {
+    pub(crate) fn unless(mut self, is_dry_run: bool) -> Self {
         self.event.take_if(|_| is_dry_run);
         self
     }
 
     /// Logs nothing, because nothing was attempted.
-    pub fn cancel(mut self) {
+    pub(crate) fn cancel(mut self) {
         self.event = None;
     }
 
     /// Limits the event even if the change succeeds.
-    pub fn with_rate_limit(mut self, limit: Option<RateLimit>) -> Self {
+    pub(crate) fn with_rate_limit(mut self, limit: Option<RateLimit>) -> Self {
         self.rate_limit = limit;
         self
     }
 
     /// Logs the change with its Kafka error code, which is 0 for success.
-    pub fn finish(mut self, error_code: i16) {
+    pub(crate) fn finish(mut self, error_code: i16) {
         use ResponseError::{
             ClusterAuthorizationFailed, CoordinatorNotAvailable, GroupAuthorizationFailed,
             RequestTimedOut, TopicAuthorizationFailed,

@@ -18,7 +18,7 @@ use crate::broker::handle::BrokerHandle;
 pub struct Authenticator {
     broker: BrokerHandle,
     /// The verifier for PLAIN passwords.
-    pub passwords: PasswordVerifier,
+    pub(crate) passwords: PasswordVerifier,
     /// The validator for OAUTHBEARER tokens; `None` if that mechanism is not configured.
     pub oauth: Option<OauthValidator>,
     /// The limit on connections that have not authenticated yet.
@@ -27,7 +27,7 @@ pub struct Authenticator {
 
 impl Authenticator {
     /// Creates an authenticator without OAUTHBEARER, for up to `max_connections` connections.
-    pub fn new(broker: BrokerHandle, max_connections: u32) -> Self {
+    pub(crate) fn new(broker: BrokerHandle, max_connections: u32) -> Self {
         Self {
             broker,
             passwords: PasswordVerifier::default(),

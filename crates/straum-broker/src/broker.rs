@@ -81,7 +81,7 @@ pub enum WriteError {
 impl WriteError {
     /// Returns the Kafka error code. An unknown outcome maps to `REQUEST_TIMED_OUT`, never to a
     /// definite failure.
-    pub fn error_code(&self) -> ResponseError {
+    pub(crate) fn error_code(&self) -> ResponseError {
         match self {
             Self::Rejected(Rejection::TooLarge { .. }) => ResponseError::MessageTooLarge,
             Self::Rejected(Rejection::Invalid(_)) => ResponseError::InvalidRequest,
@@ -397,7 +397,7 @@ impl Broker {
     }
 
     /// Returns the data directory, which is empty if the journal is not on a local disk.
-    pub fn data_dir(&self) -> &Path {
+    pub(crate) fn data_dir(&self) -> &Path {
         &self.options.data_dir
     }
 
@@ -408,7 +408,7 @@ impl Broker {
     }
 
     /// Returns the time of [`now`](Self::now) without those skips, in milliseconds.
-    pub fn steady_time_ms(&self) -> u64 {
+    pub(crate) fn steady_time_ms(&self) -> u64 {
         self.now.time_ms - self.skipped_ms
     }
 
@@ -421,14 +421,18 @@ impl Broker {
     /// Returns whether a request may have been in a socket during a long pause. Its client has then
     /// probably retried the request at another broker, and running the request here could undo what
     /// the client did next.
-    pub fn may_predate_pause(&self, request: &RequestScope) -> bool {
+    pub(crate) fn may_predate_pause(&self, request: &RequestScope) -> bool {
         self.resumed_at_ms
             .is_some_and(|resumed_ms| self.waiting_since_ms(request) < resumed_ms + SOCKET_DRAIN_MS)
     }
 
     /// Returns whether a request may have arrived before this broker applied the end of the last
     /// transaction of a transactional id.
-    pub fn may_predate_transaction(&self, request: &RequestScope, transactional_id: &str) -> bool {
+    pub(crate) fn may_predate_transaction(
+        &self,
+        request: &RequestScope,
+        transactional_id: &str,
+    ) -> bool {
         self.engine().transaction(transactional_id).is_some_and(|state| {
             state.was_committed.is_some()
                 && Some(request.waiting_since) < self.transaction_ends.latest(state.producer.id)
@@ -437,7 +441,7 @@ impl Broker {
 
     /// Returns the wall-clock time, in milliseconds since the Unix epoch. It may jump in either
     /// direction.
-    pub fn wall_clock_ms(&self) -> u64 {
+    pub(crate) fn wall_clock_ms(&self) -> u64 {
         self.wall_clock_ms
     }
 
@@ -453,7 +457,7 @@ impl Broker {
     }
 
     /// Returns the size of a cluster's segment list, or `None` for a standalone broker.
-    pub fn segment_list_size(&self) -> Option<SegmentListSize> {
+    pub(crate) fn segment_list_size(&self) -> Option<SegmentListSize> {
         let JournalBackend::Cluster(cluster) = &self.journal else { return None };
         Some(cluster.journal.segment_list_size())
     }
@@ -475,7 +479,7 @@ impl Broker {
 
     /// Returns the live brokers, this one first, with the addresses advertised for the client's
     /// listener.
-    pub fn live_nodes(&self, client: &Client) -> Vec<Node> {
+    pub(crate) fn live_nodes(&self, client: &Client) -> Vec<Node> {
         match self.membership() {
             Some(membership) => membership.live_nodes(self.now, client.listener),
             None => vec![self.standalone_node(client)],
@@ -484,7 +488,7 @@ impl Broker {
 
     /// Returns the highest cluster version that all registered brokers support, with a broker that
     /// supports no higher version.
-    pub fn max_cluster_version(&self) -> VersionLimit {
+    pub(crate) fn max_cluster_version(&self) -> VersionLimit {
         let own =
             VersionLimit { max_level: self.options.cluster_versions.max, node_id: self.node_id() };
         let registered = registered_cluster_versions(self.engine());
@@ -493,14 +497,14 @@ impl Broker {
     }
 
     /// Returns the number of live brokers, including this one.
-    pub fn live_broker_count(&self) -> usize {
+    pub(crate) fn live_broker_count(&self) -> usize {
         let peers = self.membership().map(|membership| membership.peer_node_ids(self.now));
         1 + peers.into_iter().flatten().filter(|id| *id != self.node_id()).count()
     }
 
     /// Returns whether this broker is advertised as a partition's leader. Any broker can serve any
     /// partition; the leader compacts it and reports its size.
-    pub fn is_partition_leader(&self, topic: &Topic, partition: i32) -> bool {
+    pub(crate) fn is_partition_leader(&self, topic: &Topic, partition: i32) -> bool {
         self.membership()
             .is_none_or(|membership| membership.is_partition_leader(topic, partition, self.now))
     }
@@ -516,7 +520,7 @@ impl Broker {
     }
 
     /// Returns the broker that coordinates a shard, or `None` if the shard has no live owner.
-    pub fn coordinator_node(&self, client: &Client, shard: Shard) -> Option<Node> {
+    pub(crate) fn coordinator_node(&self, client: &Client, shard: Shard) -> Option<Node> {
         let Some(membership) = self.membership() else { return Some(self.standalone_node(client)) };
         membership.node(self.image.shard_owner(shard).broker?, self.now, client.listener)
     }

@@ -7,4 +7,4 @@ pub mod history;
 pub mod journal;
 pub mod membership;
 pub mod peer_connections;
-pub mod tls;
+pub(crate) mod tls;

@@ -2,7 +2,7 @@
 //! requests and ticks; they do no I/O and never read the clock. Groups and members are stored in
 //! registers, so that a broker restart does not cause a rebalance.
 
-pub mod assignor;
+pub(crate) mod assignor;
 pub mod classic;
 pub mod consumer;
 mod consumer_protocol;
@@ -51,7 +51,7 @@ use crate::metadata::config_defs::MAX_GROUP_MEMBERS;
 use crate::metadata::image::MetadataImage;
 
 /// The maximum number of members of a group under any configs.
-pub const MAX_MEMBERS: usize = MAX_GROUP_MEMBERS as usize;
+pub(crate) const MAX_MEMBERS: usize = MAX_GROUP_MEMBERS as usize;
 
 /// The maximum length of the client-chosen prefix of a member id, in bytes.
 const MAX_ID_PREFIX_BYTES: usize = 100;
@@ -196,7 +196,7 @@ impl AnyGroup {
     }
 
     /// Returns whether this is a share group.
-    pub fn is_share(&self) -> bool {
+    pub(crate) fn is_share(&self) -> bool {
         matches!(self, Self::Share(_))
     }
 
@@ -206,13 +206,13 @@ impl AnyGroup {
     }
 
     /// Returns whether the group has members that are not consumers, such as Connect workers.
-    pub fn has_non_consumers(&self) -> bool {
+    pub(crate) fn has_non_consumers(&self) -> bool {
         let Self::Classic(group) = self else { return false };
         self.has_members() && **group.protocol_type() != *CONSUMER_PROTOCOL_TYPE
     }
 
     /// Returns whether the group is empty or stable, that is, not rebalancing.
-    pub fn is_empty_or_stable(&self) -> bool {
+    pub(crate) fn is_empty_or_stable(&self) -> bool {
         ["Empty", "Stable"].contains(&self.state())
     }
 
@@ -421,7 +421,7 @@ impl Groups {
     ///
     /// # Errors
     /// Returns the error code and message for the client.
-    pub fn share_heartbeat(
+    pub(crate) fn share_heartbeat(
         &mut self,
         request: &ShareGroupHeartbeatRequest,
         client: ClientInfo,
@@ -451,7 +451,7 @@ impl Groups {
     ///
     /// # Errors
     /// Returns `GROUP_MAX_SIZE_REACHED` if there is no memory for another group.
-    pub fn create_share_group(
+    pub(crate) fn create_share_group(
         &mut self,
         id: &GroupId,
         client: &ClientInfo,
@@ -495,7 +495,11 @@ impl Groups {
 
     /// Returns the sorted ids of the topics that a group subscribes to, or `None` if they are not
     /// known.
-    pub fn subscribed_topics(&self, group: &GroupId, image: &MetadataImage) -> Option<Arc<[Uuid]>> {
+    pub(crate) fn subscribed_topics(
+        &self,
+        group: &GroupId,
+        image: &MetadataImage,
+    ) -> Option<Arc<[Uuid]>> {
         match self.get(group) {
             Some(group) if group.has_non_consumers() => None,
             Some(AnyGroup::Classic(group)) => group.subscribed_topics(image).map(Arc::from),

@@ -1,11 +1,11 @@
 //! Broker-wide limits on the memory, threads, bandwidth and connections that clients can use.
 
 pub mod allotments;
-pub mod backlog;
+pub(crate) mod backlog;
 pub mod connections;
 pub mod memory;
 pub mod per_user;
-pub mod rate_meters;
+pub(crate) mod rate_meters;
 pub mod turns;
 
 use std::sync::Arc;
@@ -24,20 +24,24 @@ pub struct Limits {
     pub memory: Arc<MemoryBudget>,
     /// The `Produce` requests that are waiting for the broker's thread. Those of a user who has had
     /// its share of that thread wait long, and must not keep out those of others.
-    pub backlogs: PerUser<ProduceBacklog>,
+    pub(crate) backlogs: PerUser<ProduceBacklog>,
     /// Shares the threads that serve connections.
     pub network_turns: Turns,
     /// Shares the threads that serve large requests.
-    pub large_request_turns: Turns,
+    pub(crate) large_request_turns: Turns,
     /// The usage of client quotas.
-    pub rate_meters: RateMeters,
+    pub(crate) rate_meters: RateMeters,
     /// The open connections.
     pub connections: Connections,
 }
 
 impl Limits {
     /// Creates the limits for up to `max_connections` connections that share `memory_bytes`.
-    pub fn new(memory_bytes: usize, pinned: memory::PinnedMemory, max_connections: u32) -> Self {
+    pub(crate) fn new(
+        memory_bytes: usize,
+        pinned: memory::PinnedMemory,
+        max_connections: u32,
+    ) -> Self {
         Self {
             memory: MemoryBudget::new(memory_bytes, pinned),
             backlogs: PerUser::new(ProduceBacklog::default),

@@ -12,7 +12,7 @@ pub mod credentials;
 pub mod group_configs;
 pub mod image;
 pub mod nodes;
-pub mod patterns;
+pub(crate) mod patterns;
 pub mod registers;
 pub mod security_protocol;
 pub mod shards;

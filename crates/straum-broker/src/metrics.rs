@@ -23,7 +23,7 @@ use straum_storage::metrics::StorageMetrics;
 
 /// The labels of per-request metrics.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct RequestLabels {
+pub(crate) struct RequestLabels {
     request: ApiNameLabel,
 }
 
@@ -53,25 +53,25 @@ struct RequestErrorLabels {
 
 /// The bytes and records that have passed in one direction.
 #[derive(Debug, Default)]
-pub struct Throughput {
+pub(crate) struct Throughput {
     bytes: AtomicU64,
     records: AtomicU64,
 }
 
 impl Throughput {
     /// Counts record batches of this total size.
-    pub fn add(&self, bytes: usize, records: u64) {
+    pub(crate) fn add(&self, bytes: usize, records: u64) {
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         self.records.fetch_add(records, Ordering::Relaxed);
     }
 
     /// Returns the size of the record batches so far, in bytes.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the number of records so far.
-    pub fn records(&self) -> u64 {
+    pub(crate) fn records(&self) -> u64 {
         self.records.load(Ordering::Relaxed)
     }
 }
@@ -80,9 +80,9 @@ impl Throughput {
 #[derive(Debug, Default)]
 pub struct TopicTraffic {
     /// The appended record batches, without retries of batches that were appended before.
-    pub produced: Throughput,
+    pub(crate) produced: Throughput,
     /// The record batches in `Fetch` responses.
-    pub fetched: Throughput,
+    pub(crate) fetched: Throughput,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
@@ -98,7 +98,7 @@ struct AuthenticationLabels {
 
 /// Something that happens to a record in a share group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
-pub enum ShareEvent {
+pub(crate) enum ShareEvent {
     /// It was delivered.
     Acquired,
     /// A consumer accepted it.
@@ -177,7 +177,7 @@ impl Default for Metrics {
 
 /// A guard that counts a connection as open until it is dropped.
 #[derive(Debug)]
-pub struct ConnectionGuard(Metrics);
+pub(crate) struct ConnectionGuard(Metrics);
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
@@ -188,13 +188,13 @@ impl Drop for ConnectionGuard {
 
 impl Metrics {
     /// Records a completed request and its latency.
-    pub fn record_response(&self, api_key: i16, elapsed: Duration) {
+    pub(crate) fn record_response(&self, api_key: i16, elapsed: Duration) {
         let labels = RequestLabels { request: ApiNameLabel(api_key) };
         self.0.requests.seconds.get_or_create(&labels).observe(elapsed.as_secs_f64());
     }
 
     /// Counts a response that contains an error.
-    pub fn record_error(&self, api_key: i16, error: ResponseError) {
+    pub(crate) fn record_error(&self, api_key: i16, error: ResponseError) {
         let request = ApiNameLabel(api_key);
         let error = ErrorNameLabel(error.code());
         self.0.requests.errors.get_or_create(&[("error", error)]).inc();
@@ -206,40 +206,40 @@ impl Metrics {
     }
 
     /// Counts records of a share group.
-    pub fn record_share_event(&self, event: ShareEvent, count: u64) {
+    pub(crate) fn record_share_event(&self, event: ShareEvent, count: u64) {
         if count > 0 {
             self.0.share_groups.records.get_or_create(&[("event", event)]).inc_by(count);
         }
     }
 
     /// Counts an acquisition that failed because the share-partition had changed.
-    pub fn record_share_conflict(&self) {
+    pub(crate) fn record_share_conflict(&self) {
         self.0.share_groups.conflicts.inc();
     }
 
     /// Sets the number of open share sessions.
-    pub fn set_share_sessions(&self, count: usize) {
+    pub(crate) fn set_share_sessions(&self, count: usize) {
         self.0.share_groups.sessions.set(count.try_into().unwrap_or(i64::MAX));
     }
 
     /// Counts bytes received from a client.
-    pub fn record_bytes_received(&self, bytes: usize) {
+    pub(crate) fn record_bytes_received(&self, bytes: usize) {
         self.0.connections.received_bytes.inc_by(bytes as u64);
     }
 
     /// Counts bytes sent to a client.
-    pub fn record_bytes_sent(&self, bytes: usize) {
+    pub(crate) fn record_bytes_sent(&self, bytes: usize) {
         self.0.connections.sent_bytes.inc_by(bytes as u64);
     }
 
     /// Counts a connection as open until the guard is dropped.
-    pub fn track_connection(&self) -> ConnectionGuard {
+    pub(crate) fn track_connection(&self) -> ConnectionGuard {
         self.0.connections.open.inc();
         ConnectionGuard(self.clone())
     }
 
     /// Counts a connection that was closed because of a limit.
-    pub fn record_rejected_connection(&self, reason: &'static str) {
+    pub(crate) fn record_rejected_connection(&self, reason: &'static str) {
         self.0.connections.rejected.get_or_create(&[("reason", reason)]).inc();
     }
 
@@ -273,7 +273,7 @@ impl Metrics {
     }
 
     /// Counts an authentication attempt.
-    pub fn record_authentication(&self, succeeded: bool) {
+    pub(crate) fn record_authentication(&self, succeeded: bool) {
         let outcome = if succeeded {
             AuthenticationOutcome::Succeeded
         } else {
@@ -283,30 +283,30 @@ impl Metrics {
     }
 
     /// Sets the number of requests that queued up during the last fsync.
-    pub fn set_queued_requests(&self, requests: usize) {
+    pub(crate) fn set_queued_requests(&self, requests: usize) {
         self.0.event_loop.queued_requests.set(i64::try_from(requests).unwrap_or(i64::MAX));
     }
 
     /// Records an fsync, its duration, and the number of responses that it released.
-    pub fn record_fsync(&self, elapsed: Duration, responses: usize) {
+    pub(crate) fn record_fsync(&self, elapsed: Duration, responses: usize) {
         self.0.event_loop.fsync_seconds.observe(elapsed.as_secs_f64());
         let responses = u32::try_from(responses).unwrap_or(u32::MAX);
         self.0.event_loop.responses_per_fsync.observe(responses.into());
     }
 
     /// Records the CPU time of a job. Only the broker's thread calls this.
-    pub fn record_job(&self, cpu_time: Duration) {
+    pub(crate) fn record_job(&self, cpu_time: Duration) {
         let longest_job = &self.0.event_loop.longest_job;
         longest_job.set(longest_job.get().max(cpu_time.as_secs_f64()));
     }
 
     /// Counts appended records.
-    pub fn record_append(&self, records: u32) {
+    pub(crate) fn record_append(&self, records: u32) {
         self.0.event_loop.appended_records.inc_by(records.into());
     }
 
     /// Sets the gauges that show how much state there is.
-    pub fn set_state_size(&self, size: &StateSize, used_bytes: u64, limit_bytes: u64) {
+    pub(crate) fn set_state_size(&self, size: &StateSize, used_bytes: u64, limit_bytes: u64) {
         for (gauge, value) in [
             (&self.0.state.producer_ids, size.producers),
             (&self.0.state.transactional_ids, size.transactional_ids),
@@ -319,17 +319,17 @@ impl Metrics {
     }
 
     /// Records the duration of a compaction pass.
-    pub fn record_compaction_pass(&self, elapsed: Duration) {
+    pub(crate) fn record_compaction_pass(&self, elapsed: Duration) {
         self.0.compaction.seconds.inc_by(elapsed.as_secs_f64());
     }
 
     /// Counts bytes that compaction has read.
-    pub fn record_compaction_read(&self, bytes: u64) {
+    pub(crate) fn record_compaction_read(&self, bytes: u64) {
         self.0.compaction.read_bytes.inc_by(bytes);
     }
 
     /// Counts bytes that compaction has written.
-    pub fn record_compaction_write(&self, bytes: u64) {
+    pub(crate) fn record_compaction_write(&self, bytes: u64) {
         self.0.compaction.written_bytes.inc_by(bytes);
     }
 

@@ -41,9 +41,9 @@ impl BrokerInfo {
 #[derive(Clone, Debug, Serialize)]
 pub struct LogDir {
     /// The directory's path.
-    pub path: String,
+    pub(crate) path: String,
     /// The size of its file system, in bytes.
-    pub total_bytes: i64,
+    pub(crate) total_bytes: i64,
     /// The free space there, in bytes.
     pub free_bytes: i64,
 }
@@ -52,15 +52,15 @@ pub struct LogDir {
 #[derive(Clone, Debug, Serialize)]
 pub struct OpenTransaction {
     /// The producer's `transactional.id`.
-    pub transactional_id: String,
+    pub(crate) transactional_id: String,
     /// The producer id.
     pub producer_id: i64,
     /// When the transaction began, in Unix milliseconds.
     pub start_time_ms: i64,
     /// The producer's `transaction.timeout.ms`.
-    pub timeout_ms: i32,
+    pub(crate) timeout_ms: i32,
     /// The first of the partitions that the transaction includes.
-    pub partitions: Vec<TopicPartition>,
+    pub(crate) partitions: Vec<TopicPartition>,
 }
 
 /// The open transactions of one broker, or of several.

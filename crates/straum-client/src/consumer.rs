@@ -97,14 +97,14 @@ impl Fetched {
     }
 
     /// Returns the offset after the last complete batch, or the fetch offset if there is none.
-    pub fn next_offset(&self) -> i64 {
+    pub(crate) fn next_offset(&self) -> i64 {
         let ends = split_batches(&self.batches).map(|(offsets, _)| offsets.end.cast_signed());
         ends.fold(self.fetch_offset, i64::max)
     }
 
     /// Calls `visit` for each record from the fetch offset on, except those of aborted
-    /// transactions. Returns the offset of the record at which it breaks, or else the [next
-    /// offset](Self::next_offset).
+    /// transactions. Returns the offset of the record at which it breaks, or else the offset
+    /// at which the next fetch starts.
     ///
     /// # Errors
     /// Fails at a batch that is corrupt, or decompresses to more than `max_batch_bytes`.

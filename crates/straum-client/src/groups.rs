@@ -95,7 +95,7 @@ pub struct Member {
     /// The member id.
     pub member_id: String,
     /// The `group.instance.id` of a static member (KIP-345).
-    pub instance_id: Option<String>,
+    pub(crate) instance_id: Option<String>,
     /// The member's `client.id`.
     pub client_id: String,
     /// The member's IP address.

@@ -78,15 +78,15 @@ const CONTROL_BIT: i16 = 1 << 5;
 /// The values of the compression bits in a batch's attributes.
 pub mod codec_id {
     /// No compression.
-    pub const NONE: i16 = 0;
+    pub(crate) const NONE: i16 = 0;
     /// gzip.
-    pub const GZIP: i16 = 1;
+    pub(crate) const GZIP: i16 = 1;
     /// Snappy.
-    pub const SNAPPY: i16 = 2;
+    pub(crate) const SNAPPY: i16 = 2;
     /// LZ4.
-    pub const LZ4: i16 = 3;
+    pub(crate) const LZ4: i16 = 3;
     /// Zstandard, the highest id.
-    pub const ZSTD: i16 = 4;
+    pub(crate) const ZSTD: i16 = 4;
 }
 
 /// The timestamp of a record that has none.

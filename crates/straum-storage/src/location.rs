@@ -83,7 +83,7 @@ pub enum LocationError {
 ///
 /// # Errors
 /// Returns [`LocationError::NoCluster`] if it does not.
-pub fn check_directory_exists(url: &str) -> Result<(), LocationError> {
+pub(crate) fn check_directory_exists(url: &str) -> Result<(), LocationError> {
     let url = Url::parse(url).ok().filter(|url| url.scheme() == "file");
     match url.and_then(|url| url.to_file_path().ok()) {
         Some(dir) if matches!(dir.try_exists(), Ok(false)) => Err(LocationError::NoCluster),

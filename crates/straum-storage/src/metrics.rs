@@ -25,7 +25,7 @@ pub fn latency_histogram() -> Histogram {
 
 /// A type of object storage request, as providers bill them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
-pub enum StoreRequestKind {
+pub(crate) enum StoreRequestKind {
     /// Writes an object, conditionally or not.
     Put,
     /// Reads an object or a byte range.

@@ -40,28 +40,28 @@ const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Request metadata from the header and the connection.
 #[derive(Clone, Debug)]
-pub struct RequestContext {
+pub(crate) struct RequestContext {
     /// The API version of the request and its response.
-    pub version: i16,
+    pub(crate) version: i16,
     /// The newest supported version of the API.
-    pub newest_version: i16,
+    pub(crate) newest_version: i16,
     /// The client's `client.id`.
-    pub client_id: StrBytes,
+    pub(crate) client_id: StrBytes,
     /// The client's principal, host and listener.
-    pub client: Arc<Client>,
+    pub(crate) client: Arc<Client>,
     /// The id of the SCRAM user that the client authenticated as, who may since have been deleted.
-    pub user_id: Option<u64>,
+    pub(crate) user_id: Option<u64>,
     /// The permissions that this API requires.
-    pub permissions: &'static RequiredPermissions,
+    pub(crate) permissions: &'static RequiredPermissions,
     /// The state that the requests of this connection share.
-    pub connection_state: Arc<ConnectionState>,
+    pub(crate) connection_state: Arc<ConnectionState>,
     /// The request in progress.
-    pub scope: Arc<RequestScope>,
+    pub(crate) scope: Arc<RequestScope>,
 }
 
 impl RequestContext {
     /// Returns an authorizer for this request's topics, groups and transactional ids.
-    pub fn authorizer<'a>(&'a self, image: &'a MetadataImage) -> Authorizer<'a> {
+    pub(crate) fn authorizer<'a>(&'a self, image: &'a MetadataImage) -> Authorizer<'a> {
         Authorizer::new(image, &self.client, self.permissions)
             .audited(&self.scope.missing_permissions)
     }
@@ -84,7 +84,7 @@ impl RequestContext {
     }
 
     /// Returns the client details that the group coordinator stores for a member.
-    pub fn client_info(&self) -> ClientInfo {
+    pub(crate) fn client_info(&self) -> ClientInfo {
         let Client { host, principal, .. } = &*self.client;
         ClientInfo {
             id: copy_str(&self.client_id),
@@ -96,19 +96,19 @@ impl RequestContext {
 
 /// An incoming request with a parsed header and a body that is not decoded yet.
 #[derive(Clone, Debug)]
-pub struct ApiCall {
+pub(crate) struct ApiCall {
     /// The API key.
-    pub key: i16,
+    pub(crate) key: i16,
     /// The correlation id, which the response echoes.
-    pub correlation_id: i32,
+    pub(crate) correlation_id: i32,
     /// Metadata from the header and the connection.
-    pub context: RequestContext,
+    pub(crate) context: RequestContext,
     /// The encoded request body.
-    pub body: Bytes,
+    pub(crate) body: Bytes,
     /// The state that all connections share.
-    pub server: Arc<ServerState>,
+    pub(crate) server: Arc<ServerState>,
     /// The request's memory, and its place in the queue of the broker's thread.
-    pub scope: Arc<RequestScope>,
+    pub(crate) scope: Arc<RequestScope>,
 }
 
 /// An error that closes the connection instead of sending a response. Holds the reason, for
@@ -133,7 +133,7 @@ impl From<ReserveError> for CloseConnection {
 
 /// The failure of a request that reads from the group coordinator.
 #[derive(Debug)]
-pub enum GroupReadError {
+pub(crate) enum GroupReadError {
     /// The whole request fails with this error code.
     Code(ResponseError),
     /// No response is possible.
@@ -154,13 +154,13 @@ impl From<CloseConnection> for GroupReadError {
 
 /// The metadata of the cluster, for handlers that do not need the broker's thread.
 #[derive(Debug)]
-pub struct ClusterView {
+pub(crate) struct ClusterView {
     /// The topics, configs, users and ACLs.
-    pub image: Arc<MetadataImage>,
+    pub(crate) image: Arc<MetadataImage>,
     /// The live brokers, with the addresses for the client's listener.
-    pub nodes: Vec<Node>,
+    pub(crate) nodes: Vec<Node>,
     /// The id of this broker.
-    pub node_id: i32,
+    pub(crate) node_id: i32,
 }
 
 /// The size up to which a coordinator's response may wait for its memory, in bytes.
@@ -168,7 +168,7 @@ const SMALL_RESPONSE_BYTES: usize = 4 * 1024;
 
 /// The size of one socket write, in bytes: small enough that record batches read from disk are
 /// still in the CPU cache.
-pub const WRITE_CHUNK_BYTES: usize = 256 * 1024;
+pub(crate) const WRITE_CHUNK_BYTES: usize = 256 * 1024;
 
 /// The size of the length that starts each request and response frame, in bytes.
 pub(crate) const LENGTH_PREFIX_BYTES: usize = 4;
@@ -207,7 +207,7 @@ pub struct Response {
 
 impl Response {
     /// Returns the peak memory needed to write the response, in bytes.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         let mut in_memory_bytes = 0;
         let mut on_disk_bytes = 0;
         let mut largest_bytes = 0;
@@ -226,28 +226,32 @@ impl Response {
 }
 
 /// The result of a request: its response, or `None` if the client expects none.
-pub type ResponseResult = Result<Option<Response>, CloseConnection>;
+pub(crate) type ResponseResult = Result<Option<Response>, CloseConnection>;
 
 /// A response that is not ready yet.
-pub type PendingResponse = Pin<Box<dyn Future<Output = ResponseResult> + Send>>;
+pub(crate) type PendingResponse = Pin<Box<dyn Future<Output = ResponseResult> + Send>>;
 
 /// The first phase of a handler, which yields the pending response. A connection runs this phase
 /// for its requests in order, and awaits their responses later.
-pub type HandlerFuture<'a> =
+pub(crate) type HandlerFuture<'a> =
     Pin<Box<dyn Future<Output = Result<PendingResponse, CloseConnection>> + Send + 'a>>;
 
 /// Wraps a result in a pending response that resolves immediately.
-pub fn ready_response(response: ResponseResult) -> PendingResponse {
+pub(crate) fn ready_response(response: ResponseResult) -> PendingResponse {
     Box::pin(future::ready(response))
 }
 
 /// Wraps a result in a handler future that resolves immediately.
-pub fn ready_handler(result: Result<PendingResponse, CloseConnection>) -> HandlerFuture<'static> {
+pub(crate) fn ready_handler(
+    result: Result<PendingResponse, CloseConnection>,
+) -> HandlerFuture<'static> {
     Box::pin(future::ready(result))
 }
 
 /// A request that only a group coordinator can serve.
-pub trait CoordinatorRequest: Request<Response: ResponseBody> + Send + Sync + 'static {
+pub(crate) trait CoordinatorRequest:
+    Request<Response: ResponseBody> + Send + Sync + 'static
+{
     /// Whether the request reads committed offsets or lists groups, and so needs a read barrier.
     const IS_LINEARIZABLE: bool = false;
 
@@ -271,11 +275,11 @@ pub trait CoordinatorRequest: Request<Response: ResponseBody> + Send + Sync + 's
 }
 
 /// The handler of a [`CoordinatorRequest`]. It runs on the broker's thread.
-pub type GroupHandler<Q, T> =
+pub(crate) type GroupHandler<Q, T> =
     fn(&mut CoordinatorContext<'_>, &Arc<Q>, &RequestContext) -> Result<T, ResponseError>;
 
 /// A response that resolves once a proposed write batch has been applied.
-pub type ResponseAfterWrite<A> = BoxFuture<'static, Result<A, ResponseError>>;
+pub(crate) type ResponseAfterWrite<A> = BoxFuture<'static, Result<A, ResponseError>>;
 
 /// A rebalance request that the group coordinator has accepted.
 struct StartedRebalance<A> {
@@ -294,7 +298,7 @@ impl ApiCall {
     ///
     /// # Errors
     /// Returns [`CloseConnection`] if a read barrier fails or the user was deleted.
-    pub async fn fresh_image(&self) -> Result<Arc<MetadataImage>, CloseConnection> {
+    pub(crate) async fn fresh_image(&self) -> Result<Arc<MetadataImage>, CloseConnection> {
         match self.server.broker.fresh_image() {
             Some(image) => self.check_user_exists(image),
             None => Box::pin(self.read_barrier()).await,
@@ -305,7 +309,7 @@ impl ApiCall {
     ///
     /// # Errors
     /// Returns [`CloseConnection`] if the barrier fails or the user was deleted.
-    pub async fn read_barrier(&self) -> Result<Arc<MetadataImage>, CloseConnection> {
+    pub(crate) async fn read_barrier(&self) -> Result<Arc<MetadataImage>, CloseConnection> {
         self.check_user_exists(self.server.broker.read_barrier().await?)
     }
 
@@ -315,7 +319,7 @@ impl ApiCall {
     ///
     /// # Errors
     /// Returns [`CloseConnection`] if a read barrier fails or the user was deleted.
-    pub async fn image_where(
+    pub(crate) async fn image_where(
         &self,
         is_sufficient: impl FnOnce(&Authorizer<'_>) -> bool,
     ) -> Result<Arc<MetadataImage>, CloseConnection> {
@@ -344,7 +348,7 @@ impl ApiCall {
     ///
     /// # Errors
     /// Returns [`CloseConnection`] if the broker has stopped.
-    pub async fn cluster_view(&self) -> Result<ClusterView, CloseConnection> {
+    pub(crate) async fn cluster_view(&self) -> Result<ClusterView, CloseConnection> {
         let broker = &self.server.broker;
         let client = Arc::clone(&self.context.client);
         let (nodes, node_id) =
@@ -356,7 +360,7 @@ impl ApiCall {
     ///
     /// # Errors
     /// Returns [`CloseConnection`] if no request may have that much.
-    pub async fn reserve(&self, bytes: usize) -> Result<(), CloseConnection> {
+    pub(crate) async fn reserve(&self, bytes: usize) -> Result<(), CloseConnection> {
         Ok(self.scope.memory.grow(bytes).await?)
     }
 
@@ -401,7 +405,7 @@ impl ApiCall {
 
     /// Announces work on this many elements. If they are many, the handler moves to the runtime for
     /// large requests the next time that it yields. Returns whether the request is large.
-    pub fn expect_elements(&self, elements: usize) -> bool {
+    pub(crate) fn expect_elements(&self, elements: usize) -> bool {
         if elements > MAX_SMALL_ELEMENTS {
             self.mark_large();
         }
@@ -422,7 +426,7 @@ impl ApiCall {
     ///
     /// # Errors
     /// Returns [`CloseConnection`] if the body cannot be decoded.
-    pub fn decode<Q: Decodable>(&self) -> Result<Q, CloseConnection> {
+    pub(crate) fn decode<Q: Decodable>(&self) -> Result<Q, CloseConnection> {
         let version = self.context.version;
         Q::decode(&mut self.body.clone(), version).map_err(|error| {
             CloseConnection(format!(
@@ -433,7 +437,7 @@ impl ApiCall {
     }
 
     /// Returns the framer for this request's response.
-    pub fn response_framer(&self) -> ResponseFramer {
+    pub(crate) fn response_framer(&self) -> ResponseFramer {
         ResponseFramer { correlation_id: self.correlation_id, version: self.context.version }
     }
 }
@@ -442,7 +446,10 @@ impl ApiCall {
 /// responses on the connection are written.
 impl ApiCall {
     /// Runs a handler on the connection's task.
-    pub fn run_on_connection_task<Q, A, F>(&self, handler: fn(Self, Q) -> F) -> HandlerFuture<'_>
+    pub(crate) fn run_on_connection_task<Q, A, F>(
+        &self,
+        handler: fn(Self, Q) -> F,
+    ) -> HandlerFuture<'_>
     where
         Q: Decodable + Send + 'static,
         A: ResponseBody,
@@ -456,7 +463,7 @@ impl ApiCall {
 
     /// Like [`run_metadata_read`](Self::run_metadata_read), for a handler that may visit all
     /// topics, ACLs or users.
-    pub fn run_metadata_scan<Q: Request<Response: ResponseBody> + Send + Sync + 'static>(
+    pub(crate) fn run_metadata_scan<Q: Request<Response: ResponseBody> + Send + Sync + 'static>(
         &self,
         handler: fn(&ClusterView, &Q, &RequestContext) -> Q::Response,
     ) -> HandlerFuture<'_> {
@@ -466,7 +473,7 @@ impl ApiCall {
 
     /// Runs a handler that only reads metadata, as a linearizable read. Its response is kept only
     /// if the request has the memory for it.
-    pub fn run_metadata_read<Q: Request<Response: ResponseBody> + Send + Sync + 'static>(
+    pub(crate) fn run_metadata_read<Q: Request<Response: ResponseBody> + Send + Sync + 'static>(
         &self,
         handler: fn(&ClusterView, &Q, &RequestContext) -> Q::Response,
     ) -> HandlerFuture<'_> {
@@ -485,7 +492,7 @@ impl ApiCall {
     }
 
     /// Runs a handler in the group coordinator, in one job.
-    pub fn run_in_coordinator<Q: CoordinatorRequest>(
+    pub(crate) fn run_in_coordinator<Q: CoordinatorRequest>(
         &self,
         handler: GroupHandler<Q, Q::Response>,
     ) -> HandlerFuture<'_> {
@@ -517,7 +524,7 @@ impl ApiCall {
     }
 
     /// Runs a handler that reads any number of groups, in as many jobs as it needs.
-    pub fn run_coordinator_read<Q: CoordinatorRequest, F>(
+    pub(crate) fn run_coordinator_read<Q: CoordinatorRequest, F>(
         &self,
         handler: fn(Self, Arc<Q>) -> F,
     ) -> HandlerFuture<'_>
@@ -561,7 +568,7 @@ impl ApiCall {
     /// Runs a handler in the group coordinator, and waits for the rebalance, which can take
     /// minutes. The request's memory is released before that. If the broker shuts down first, no
     /// response is sent.
-    pub fn run_rebalance<Q: CoordinatorRequest>(
+    pub(crate) fn run_rebalance<Q: CoordinatorRequest>(
         &self,
         handler: GroupHandler<Q, DelayedResponse<Q::Response>>,
     ) -> HandlerFuture<'_> {
@@ -700,7 +707,7 @@ impl ApiCall {
     ///
     /// # Errors
     /// Returns [`CloseConnection`] if the response is too large or cannot be encoded.
-    pub async fn encode_response<A: ResponseBody>(&self, body: A) -> ResponseResult {
+    pub(crate) async fn encode_response<A: ResponseBody>(&self, body: A) -> ResponseResult {
         self.response_framer().reserve_and_encode(&self.scope, &body).await
     }
 }
@@ -720,11 +727,11 @@ pub(super) async fn with_coordinator_timeout<T>(
 /// Builds the response frame for one request. A frame starts with its length, the correlation id,
 /// and tagged fields if the version has them.
 #[derive(Clone, Copy, Debug)]
-pub struct ResponseFramer {
+pub(crate) struct ResponseFramer {
     /// The request's correlation id.
-    pub correlation_id: i32,
+    pub(crate) correlation_id: i32,
     /// The version of the request and of the response.
-    pub version: i16,
+    pub(crate) version: i16,
 }
 
 impl ResponseFramer {
@@ -732,7 +739,7 @@ impl ResponseFramer {
     ///
     /// # Errors
     /// Returns [`CloseConnection`] if the body has a value that this version cannot encode.
-    pub fn encode<A: ResponseBody>(self, body: &A) -> ResponseResult {
+    pub(crate) fn encode<A: ResponseBody>(self, body: &A) -> ResponseResult {
         let body_bytes = body.compute_size(self.version).unwrap_or(0);
         let mut out = self.write_header(A::header_version(self.version) > 0, body_bytes);
         body.encode(&mut out, self.version)
@@ -753,7 +760,7 @@ impl ResponseFramer {
     }
 
     /// Starts a frame with capacity for a body of `body_bytes` bytes.
-    pub fn write_header(self, is_flexible: bool, body_bytes: usize) -> BytesMut {
+    pub(crate) fn write_header(self, is_flexible: bool, body_bytes: usize) -> BytesMut {
         let mut out = BytesMut::with_capacity(body_bytes + MAX_RESPONSE_HEADER_BYTES);
         out.put_i32(0); // The length, which `finish` fills in.
         out.put_i32(self.correlation_id);
@@ -767,7 +774,7 @@ impl ResponseFramer {
     ///
     /// # Errors
     /// Returns [`CloseConnection`] if the frame exceeds 2 GiB.
-    pub fn finish(
+    pub(crate) fn finish(
         mut head: BytesMut,
         rest: Vec<FramePart>,
         errors: ResponseErrors,

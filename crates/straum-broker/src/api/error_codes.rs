@@ -12,7 +12,7 @@ pub struct ResponseErrors(Vec<ResponseError>);
 impl ResponseErrors {
     /// Adds the error with this code, unless the code is 0.
     #[inline]
-    pub fn insert(&mut self, code: i16) {
+    pub(crate) fn insert(&mut self, code: i16) {
         if code != 0 {
             let error = ResponseError::try_from_code(code).filter(|error| !self.0.contains(error));
             self.0.extend(error);
@@ -20,13 +20,13 @@ impl ResponseErrors {
     }
 
     /// Returns the errors in the order in which they first occur.
-    pub fn as_slice(&self) -> &[ResponseError] {
+    pub(crate) fn as_slice(&self) -> &[ResponseError] {
         &self.0
     }
 }
 
 /// The body of a response.
-pub trait ResponseBody: Encodable + HeaderVersion + Send + Sync {
+pub(crate) trait ResponseBody: Encodable + HeaderVersion + Send + Sync {
     /// Returns the errors in the response.
     fn errors(&self) -> ResponseErrors;
 }

@@ -34,7 +34,7 @@ impl InFlight {
     ///
     /// # Errors
     /// Returns [`CloseConnection`] if no response is possible.
-    pub async fn respond(self, server: &Arc<ServerState>) -> ResponseResult {
+    pub(crate) async fn respond(self, server: &Arc<ServerState>) -> ResponseResult {
         let Self { scope, mut response } = self;
         // Only `Produce` takes effect before this point. Any other request has merely waited for
         // earlier requests, so its authorization counts from now.

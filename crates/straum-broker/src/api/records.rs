@@ -1,6 +1,6 @@
 //! Writing, reading and deleting records.
 
-pub mod decompression;
+pub(crate) mod decompression;
 pub(super) mod delete_records;
 pub(super) mod describe_producers;
 pub(super) mod fetch;
@@ -8,7 +8,7 @@ pub(super) mod list_offsets;
 pub(super) mod offset_for_leader_epoch;
 pub(super) mod produce;
 pub(super) mod redirect;
-pub mod remote_prefetch;
+pub(crate) mod remote_prefetch;
 pub(super) mod transactional_read;
 
 /// The `isolation.level` that excludes records of open and aborted transactions.

@@ -46,7 +46,7 @@ pub struct ServerState {
     /// The SASL authentication state.
     pub auth: Authenticator,
     /// The prefetcher for consumers that are catching up from object storage.
-    pub remote_prefetcher: RemotePrefetcher,
+    pub(crate) remote_prefetcher: RemotePrefetcher,
     pub(super) fetch_sessions: Arc<FetchSessionCache>,
     pub(super) share_sessions: Arc<ShareSessions>,
     pub(super) share_acquisitions: ProposedAcquisitions,
@@ -93,12 +93,12 @@ impl ServerState {
     }
 
     /// Resolves when shutdown starts.
-    pub async fn wait_for_shutdown(&self) {
+    pub(crate) async fn wait_for_shutdown(&self) {
         self.is_stopping.subscribe().wait_for(|is_stopping| *is_stopping).await.ok();
     }
 
     /// Resolves when the broker has left its cluster, or has given up on that.
-    pub async fn wait_until_left(&self) {
+    pub(crate) async fn wait_until_left(&self) {
         self.has_left.subscribe().wait_for(|has_left| *has_left).await.ok();
     }
 

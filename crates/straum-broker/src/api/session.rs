@@ -113,33 +113,33 @@ impl Session {
     }
 
     /// Returns whether the client has authenticated as another broker.
-    pub fn is_broker(&self) -> bool {
+    pub(crate) fn is_broker(&self) -> bool {
         self.peer.as_ref().is_some_and(|peer| !peer.is_first_message())
     }
 
     /// Returns the hash of the user who is charged for this connection's CPU time. A broker's hash
     /// differs from that of the anonymous clients on its host.
-    pub fn user_hash(&self) -> u64 {
+    pub(crate) fn user_hash(&self) -> u64 {
         self.client.user_hash() ^ u64::from(self.is_broker())
     }
 
     /// Returns the authentication deadline, or `None` if the client is authenticated or does not
     /// need to be.
-    pub fn authentication_deadline(&self) -> Option<Instant> {
+    pub(crate) fn authentication_deadline(&self) -> Option<Instant> {
         let sasl =
             self.sasl.as_ref().filter(|sasl| !self.is_broker() && !sasl.is_authenticated())?;
         Some(sasl.deadline)
     }
 
     /// Records that the client has sent a complete message.
-    pub fn record_message_received(&mut self) {
+    pub(crate) fn record_message_received(&mut self) {
         if let Some(slot) = &mut self.slot {
             slot.has_sent_message = true;
         }
     }
 
     /// Releases the slot if authentication has succeeded or failed.
-    pub fn release_slot_after_auth(&mut self) {
+    pub(crate) fn release_slot_after_auth(&mut self) {
         if self.has_failed_authentication() || self.authentication_deadline().is_none() {
             self.slot = None;
         }
@@ -147,22 +147,22 @@ impl Session {
 
     /// Returns the user's id if the client authenticated against a stored SCRAM credential, using
     /// SCRAM, PLAIN or a console.
-    pub fn scram_user_id(&self) -> Option<u64> {
+    pub(crate) fn scram_user_id(&self) -> Option<u64> {
         self.sasl.as_ref().map_or(self.console_user_id, |sasl| sasl.scram_user_id())
     }
 
     /// Returns whether the next frame is a raw SASL token, without a request header.
-    pub fn expects_raw_token(&self) -> bool {
+    pub(crate) fn expects_raw_token(&self) -> bool {
         self.sasl.as_ref().is_some_and(|sasl| sasl.expects_raw_token())
     }
 
     /// Returns whether authentication has failed. The connection then closes after the response.
-    pub fn has_failed_authentication(&self) -> bool {
+    pub(crate) fn has_failed_authentication(&self) -> bool {
         self.sasl.as_ref().is_some_and(|sasl| sasl.has_failed())
     }
 
     /// Returns whether the authentication state allows a request with this API key.
-    pub fn allows_api(&self, key: i16) -> bool {
+    pub(crate) fn allows_api(&self, key: i16) -> bool {
         let Some(sasl) = &self.sasl else { return true };
         if self.peer.is_some() || self.must_be_broker {
             return key == PEER_API_KEY;
@@ -180,12 +180,12 @@ impl Session {
     }
 
     /// Returns when the SASL session expires, if ever.
-    pub fn expires_at(&self) -> Option<Instant> {
+    pub(crate) fn expires_at(&self) -> Option<Instant> {
         self.sasl.as_ref()?.expires_at()
     }
 
     /// Returns the user if authentication has succeeded since the last call.
-    pub fn take_newly_authenticated_user(&mut self) -> Option<AuthenticatedUser> {
+    pub(crate) fn take_newly_authenticated_user(&mut self) -> Option<AuthenticatedUser> {
         self.sasl.as_mut()?.take_newly_authenticated_user()
     }
 

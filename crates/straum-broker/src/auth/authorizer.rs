@@ -1,5 +1,5 @@
 //! Request authorization. Each API declares the permissions it requires in the `APIS` table.
-//! Handlers look up topics only through [`Authorizer`], which enforces those permissions.
+//! Handlers look up topics only through `Authorizer`, which enforces those permissions.
 
 use kafka_protocol::error::ResponseError;
 use straum_protocol::acl::Operation;
@@ -29,7 +29,7 @@ pub struct RequiredPermissions {
 
 impl RequiredPermissions {
     /// The empty set of requirements.
-    pub const NONE: Self = Self {
+    pub(crate) const NONE: Self = Self {
         topic: None,
         group: None,
         transactional_id: None,
@@ -39,38 +39,38 @@ impl RequiredPermissions {
 
     /// Requires this operation on topics.
     #[must_use]
-    pub const fn topic(self, operation: Operation) -> Self {
+    pub(crate) const fn topic(self, operation: Operation) -> Self {
         Self { topic: Some(operation), ..self }
     }
 
     /// Requires this operation on consumer groups.
     #[must_use]
-    pub const fn group(self, operation: Operation) -> Self {
+    pub(crate) const fn group(self, operation: Operation) -> Self {
         Self { group: Some(operation), ..self }
     }
 
     /// Requires this operation on transactional ids.
     #[must_use]
-    pub const fn transactional_id(self, operation: Operation) -> Self {
+    pub(crate) const fn transactional_id(self, operation: Operation) -> Self {
         Self { transactional_id: Some(operation), ..self }
     }
 
     /// Requires this operation on the cluster.
     #[must_use]
-    pub const fn cluster(self, operation: Operation) -> Self {
+    pub(crate) const fn cluster(self, operation: Operation) -> Self {
         Self { cluster: Some(operation), ..self }
     }
 
     /// Accepts this operation on the cluster instead of the one on topics or groups.
     #[must_use]
-    pub const fn or_cluster(self, operation: Operation) -> Self {
+    pub(crate) const fn or_cluster(self, operation: Operation) -> Self {
         Self { cluster_alternative: Some(operation), ..self }
     }
 }
 
 /// A view of the metadata image that authorizes each lookup for one client and request.
 #[derive(Clone, Copy, Debug)]
-pub struct Authorizer<'a> {
+pub(crate) struct Authorizer<'a> {
     image: &'a MetadataImage,
     client: &'a Client,
     permissions: &'a RequiredPermissions,
@@ -80,7 +80,7 @@ pub struct Authorizer<'a> {
 
 impl<'a> Authorizer<'a> {
     /// Creates an authorizer for a request from `client` that requires `permissions`.
-    pub fn new(
+    pub(crate) fn new(
         image: &'a MetadataImage,
         client: &'a Client,
         permissions: &'a RequiredPermissions,
@@ -90,7 +90,7 @@ impl<'a> Authorizer<'a> {
 
     /// Notes each failed check in `missing`.
     #[must_use]
-    pub fn audited(self, missing: &'a MissingPermissions) -> Self {
+    pub(crate) fn audited(self, missing: &'a MissingPermissions) -> Self {
         Self { missing: Some(missing), ..self }
     }
 
@@ -111,7 +111,7 @@ impl<'a> Authorizer<'a> {
     }
 
     /// Returns whether the client may perform `operation`, regardless of what the API declares.
-    pub fn is_allowed(&self, operation: Operation, resource: Resource<'_>) -> bool {
+    pub(crate) fn is_allowed(&self, operation: Operation, resource: Resource<'_>) -> bool {
         let is_allowed = self.has_permission(operation, resource);
         if !is_allowed {
             self.note_missing(Some(operation), resource);
@@ -140,7 +140,7 @@ impl<'a> Authorizer<'a> {
     ///
     /// # Errors
     /// `CLUSTER_AUTHORIZATION_FAILED`.
-    pub fn authorize_cluster(&self) -> Result<(), ResponseError> {
+    pub(crate) fn authorize_cluster(&self) -> Result<(), ResponseError> {
         self.authorize(self.permissions.cluster, Resource::Cluster)
     }
 
@@ -148,7 +148,7 @@ impl<'a> Authorizer<'a> {
     ///
     /// # Errors
     /// `CLUSTER_AUTHORIZATION_FAILED`.
-    pub fn authorize_cluster_or_any_topic_write(&self) -> Result<(), ResponseError> {
+    pub(crate) fn authorize_cluster_or_any_topic_write(&self) -> Result<(), ResponseError> {
         let acls = self.image.acls();
         let may_write =
             || acls.is_authorized_on_any_topic(self.client.identity(), Operation::Write);
@@ -159,7 +159,7 @@ impl<'a> Authorizer<'a> {
     ///
     /// # Errors
     /// `SECURITY_DISABLED`, or `CLUSTER_AUTHORIZATION_FAILED`.
-    pub fn authorize_acl_access(&self) -> Result<(), ResponseError> {
+    pub(crate) fn authorize_acl_access(&self) -> Result<(), ResponseError> {
         let acls = self.image.acls();
         if acls.are_enforced() || acls.is_super_user(self.client.identity()) {
             return self.authorize_cluster();
@@ -172,7 +172,7 @@ impl<'a> Authorizer<'a> {
     ///
     /// # Errors
     /// `CLUSTER_AUTHORIZATION_FAILED`.
-    pub fn authorize_user_changes(&self) -> Result<(), ResponseError> {
+    pub(crate) fn authorize_user_changes(&self) -> Result<(), ResponseError> {
         if self.image.acls().can_administer(self.client.identity()) {
             return Ok(());
         }
@@ -184,7 +184,7 @@ impl<'a> Authorizer<'a> {
     ///
     /// # Errors
     /// `GROUP_AUTHORIZATION_FAILED`.
-    pub fn authorize_group(&self, id: &str) -> Result<(), ResponseError> {
+    pub(crate) fn authorize_group(&self, id: &str) -> Result<(), ResponseError> {
         self.authorize(self.permissions.group, Resource::Group(id))
     }
 
@@ -192,7 +192,7 @@ impl<'a> Authorizer<'a> {
     ///
     /// # Errors
     /// `TRANSACTIONAL_ID_AUTHORIZATION_FAILED`.
-    pub fn authorize_transactional_id(&self, id: &str) -> Result<(), ResponseError> {
+    pub(crate) fn authorize_transactional_id(&self, id: &str) -> Result<(), ResponseError> {
         self.authorize(self.permissions.transactional_id, Resource::TransactionalId(id))
     }
 
@@ -200,7 +200,7 @@ impl<'a> Authorizer<'a> {
     ///
     /// # Errors
     /// `TRANSACTIONAL_ID_AUTHORIZATION_FAILED` or `INVALID_REQUEST`.
-    pub fn validate_transactional_id(&self, id: &str) -> Result<(), ResponseError> {
+    pub(crate) fn validate_transactional_id(&self, id: &str) -> Result<(), ResponseError> {
         self.authorize_transactional_id(id)?;
         if id.is_empty() { Err(ResponseError::InvalidRequest) } else { Ok(()) }
     }
@@ -209,7 +209,7 @@ impl<'a> Authorizer<'a> {
     ///
     /// # Errors
     /// `TOPIC_AUTHORIZATION_FAILED`.
-    pub fn authorize_topic(&self, name: &str) -> Result<(), ResponseError> {
+    pub(crate) fn authorize_topic(&self, name: &str) -> Result<(), ResponseError> {
         // This check runs for each partition, so an overlong name is truncated to bound its cost.
         // The truncated name is still too long to belong to any topic.
         let name = &name[..name.ceil_char_boundary(MAX_TOPIC_NAME_BYTES + 1)];
@@ -221,7 +221,7 @@ impl<'a> Authorizer<'a> {
     /// # Errors
     /// `TOPIC_AUTHORIZATION_FAILED`, even if the topic does not exist, or
     /// `UNKNOWN_TOPIC_OR_PARTITION`.
-    pub fn topic(&self, name: &str) -> Result<&'a Topic, ResponseError> {
+    pub(crate) fn topic(&self, name: &str) -> Result<&'a Topic, ResponseError> {
         self.authorize_topic(name)?;
         self.image.topic(name).ok_or(ResponseError::UnknownTopicOrPartition)
     }
@@ -231,7 +231,7 @@ impl<'a> Authorizer<'a> {
     ///
     /// # Errors
     /// Also `INVALID_TOPIC_EXCEPTION`.
-    pub fn topic_with_valid_name(&self, name: &str) -> Result<&'a Topic, ResponseError> {
+    pub(crate) fn topic_with_valid_name(&self, name: &str) -> Result<&'a Topic, ResponseError> {
         self.topic(name).map_err(|error| match error {
             ResponseError::UnknownTopicOrPartition if !is_valid_name(name) => {
                 ResponseError::InvalidTopicException
@@ -244,7 +244,7 @@ impl<'a> Authorizer<'a> {
     ///
     /// # Errors
     /// `UNKNOWN_TOPIC_ID` or `TOPIC_AUTHORIZATION_FAILED`. As in Kafka, topic ids are not secret.
-    pub fn topic_by_id(&self, id: Uuid) -> Result<&'a Topic, ResponseError> {
+    pub(crate) fn topic_by_id(&self, id: Uuid) -> Result<&'a Topic, ResponseError> {
         let topic = self.image.topic_by_id(id).ok_or(ResponseError::UnknownTopicId)?;
         self.authorize_topic(&topic.name).map(|()| topic)
     }
@@ -253,7 +253,9 @@ impl<'a> Authorizer<'a> {
     ///
     /// # Errors
     /// `CLUSTER_AUTHORIZATION_FAILED`.
-    pub fn all_topics(&self) -> Result<impl Iterator<Item = &'a Topic> + use<'a>, ResponseError> {
+    pub(crate) fn all_topics(
+        &self,
+    ) -> Result<impl Iterator<Item = &'a Topic> + use<'a>, ResponseError> {
         self.authorize_cluster().map(|()| self.image.topics_from(""))
     }
 
@@ -261,23 +263,23 @@ impl<'a> Authorizer<'a> {
     ///
     /// # Errors
     /// `CLUSTER_AUTHORIZATION_FAILED` or `UNKNOWN_TOPIC_OR_PARTITION`.
-    pub fn topic_as_cluster_admin(&self, name: &str) -> Result<&'a Topic, ResponseError> {
+    pub(crate) fn topic_as_cluster_admin(&self, name: &str) -> Result<&'a Topic, ResponseError> {
         self.authorize_cluster()?;
         self.image.topic(name).ok_or(ResponseError::UnknownTopicOrPartition)
     }
 
     /// Returns whether a topic exists, without authorization.
-    pub fn topic_exists(&self, name: &str) -> bool {
+    pub(crate) fn topic_exists(&self, name: &str) -> bool {
         self.image.topic(name).is_some()
     }
 
     /// Returns the name of the topic with this id, without authorization.
-    pub fn topic_name_by_id(&self, id: Uuid) -> Option<&'a str> {
+    pub(crate) fn topic_name_by_id(&self, id: Uuid) -> Option<&'a str> {
         self.image.topic_by_id(id).map(|topic| &*topic.name)
     }
 
     /// Returns the topic and partition index of a log, if the client is authorized for the topic.
-    pub fn partition_of_log(&self, log: &str) -> Option<(&'a Topic, i32)> {
+    pub(crate) fn partition_of_log(&self, log: &str) -> Option<(&'a Topic, i32)> {
         self.image
             .partition_for_log(log)
             .filter(|(topic, _)| self.unaudited().authorize_topic(&topic.name).is_ok())
@@ -287,7 +289,7 @@ impl<'a> Authorizer<'a> {
     ///
     /// # Errors
     /// Same as [`topic`](Self::topic).
-    pub fn log_name(&self, topic: &str, partition: i32) -> Result<&'a str, ResponseError> {
+    pub(crate) fn log_name(&self, topic: &str, partition: i32) -> Result<&'a str, ResponseError> {
         self.topic_id_and_log_name(topic, partition).map(|(_, log)| log)
     }
 
@@ -295,7 +297,7 @@ impl<'a> Authorizer<'a> {
     ///
     /// # Errors
     /// Same as [`topic`](Self::topic).
-    pub fn topic_id_and_log_name(
+    pub(crate) fn topic_id_and_log_name(
         &self,
         name: &str,
         partition: i32,
@@ -306,7 +308,7 @@ impl<'a> Authorizer<'a> {
     }
 
     /// Returns the authorized topics in name order, starting at `name`.
-    pub fn topics_from(self, name: &str) -> impl Iterator<Item = &'a Topic> + use<'a> {
+    pub(crate) fn topics_from(self, name: &str) -> impl Iterator<Item = &'a Topic> + use<'a> {
         self.image
             .topics_from(name)
             .filter(move |topic| self.unaudited().authorize_topic(&topic.name).is_ok())
@@ -314,12 +316,12 @@ impl<'a> Authorizer<'a> {
 
     /// Returns the authorized operations on the cluster as a bit set, which is empty without the
     /// `Describe` permission.
-    pub fn authorized_cluster_operations(&self) -> i32 {
+    pub(crate) fn authorized_cluster_operations(&self) -> i32 {
         self.authorize_cluster().map_or(0, |()| self.authorized_operations(Resource::Cluster))
     }
 
     /// Returns the authorized operations on a resource, as a bit set.
-    pub fn authorized_operations(&self, resource: Resource<'_>) -> i32 {
+    pub(crate) fn authorized_operations(&self, resource: Resource<'_>) -> i32 {
         self.image.acls().authorized_operations(self.client.identity(), resource)
     }
 }

@@ -24,7 +24,7 @@ const MAX_LIFETIME_S: f64 = 100.0 * 365.0 * 86_400.0;
 const MIN_LIFETIME_S: f64 = 0.1;
 
 /// The challenge for a rejected token. The client must acknowledge it before authentication fails.
-pub const INVALID_TOKEN_CHALLENGE: &[u8] = br#"{"status":"invalid_token"}"#;
+pub(crate) const INVALID_TOKEN_CHALLENGE: &[u8] = br#"{"status":"invalid_token"}"#;
 
 /// The reason why a JSON Web Key Set cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -97,7 +97,7 @@ pub struct ValidToken {
     /// The user name.
     pub user: String,
     /// The time until the token expires.
-    pub lifetime: Duration,
+    pub(crate) lifetime: Duration,
 }
 
 #[derive(Deserialize)]

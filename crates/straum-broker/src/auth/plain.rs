@@ -30,7 +30,7 @@ pub fn parse_message(message: &[u8]) -> Option<(&str, &[u8])> {
 
 /// A password verifier that caches successful checks.
 #[derive(Debug)]
-pub struct PasswordVerifier {
+pub(crate) struct PasswordVerifier {
     permits: Arc<Semaphore>,
     /// A random HMAC key that never leaves this process.
     key: Option<hmac::Key>,
@@ -48,7 +48,12 @@ impl Default for PasswordVerifier {
 
 impl PasswordVerifier {
     /// Returns whether `password` matches the user's credential.
-    pub async fn verify(&self, user: &str, credential: ScramCredential, password: &[u8]) -> bool {
+    pub(crate) async fn verify(
+        &self,
+        user: &str,
+        credential: ScramCredential,
+        password: &[u8],
+    ) -> bool {
         let tag = self.key.as_ref().map(|key| {
             let mut context = hmac::Context::with_key(key);
             context.update(&encode_credential(&credential));

@@ -64,7 +64,7 @@ const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A SASL mechanism.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mechanism {
+pub(crate) enum Mechanism {
     /// SCRAM, with one of its hash functions.
     Scram(ScramMechanism),
     /// PLAIN: the client sends its password.
@@ -75,7 +75,7 @@ pub enum Mechanism {
 
 impl Mechanism {
     /// Returns the mechanism's SASL name.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Scram(scram) => scram.name(),
             Self::Plain => "PLAIN",
@@ -84,7 +84,7 @@ impl Mechanism {
     }
 
     /// Returns the enabled mechanisms.
-    pub fn enabled(auth: &Authenticator) -> Vec<Self> {
+    pub(crate) fn enabled(auth: &Authenticator) -> Vec<Self> {
         let with_password = ScramMechanism::ALL.map(Self::Scram).into_iter().chain([Self::Plain]);
         with_password.chain(auth.oauth.as_ref().map(|_| Self::OauthBearer)).collect()
     }
@@ -113,7 +113,7 @@ enum SaslState {
 
 /// An authenticated user.
 #[derive(Clone, Debug)]
-pub struct AuthenticatedUser {
+pub(crate) struct AuthenticatedUser {
     name: String,
     mechanism: Mechanism,
     /// When the session expires, unless the client re-authenticates.
@@ -148,7 +148,7 @@ impl AuthenticatedUser {
 
     /// Resolves when the user's last SCRAM credential is deleted. Never resolves for an OAUTHBEARER
     /// user.
-    pub async fn wait_until_deleted(self, auth: &Authenticator) {
+    pub(crate) async fn wait_until_deleted(self, auth: &Authenticator) {
         let deleted =
             auth.broker.wait_for_image(|image| image.users().user_id(&self.name) != self.id());
         if self.id().is_none() || deleted.await.is_err() {
@@ -242,7 +242,7 @@ impl SaslSession {
     }
 
     /// Returns whether the client has selected a mechanism and must send a token next.
-    pub fn is_in_progress(&self) -> bool {
+    pub(crate) fn is_in_progress(&self) -> bool {
         !matches!(self.state, SaslState::Idle | SaslState::Failed)
     }
 
@@ -274,13 +274,18 @@ impl SaslSession {
 
     /// Returns whether authentication may start. Re-authentication is allowed only if the session
     /// can expire.
-    pub fn can_start(&self) -> bool {
+    pub(crate) fn can_start(&self) -> bool {
         self.user.as_ref().is_none_or(|user| user.expires_at.is_some())
     }
 
     /// Starts authentication. Returns `false` if the mechanism is not enabled or differs from the
     /// previous one; the connection must then be closed.
-    pub fn start(&mut self, mechanism: &str, uses_raw_tokens: bool, auth: &Authenticator) -> bool {
+    pub(crate) fn start(
+        &mut self,
+        mechanism: &str,
+        uses_raw_tokens: bool,
+        auth: &Authenticator,
+    ) -> bool {
         let chosen =
             Mechanism::enabled(auth).into_iter().find(|enabled| enabled.name() == mechanism);
         let chosen =

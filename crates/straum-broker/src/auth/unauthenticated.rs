@@ -30,18 +30,18 @@ pub struct UnauthenticatedConnections {
 #[derive(Debug)]
 pub struct UnauthenticatedSlot {
     /// Whether the client has sent a complete message.
-    pub has_sent_message: bool,
+    pub(crate) has_sent_message: bool,
     _lease: Option<ConnectionLease>,
 }
 
 impl UnauthenticatedConnections {
     /// Creates the slots of a broker that accepts up to `max_connections` connections.
-    pub fn new(max_connections: u32) -> Self {
+    pub(crate) fn new(max_connections: u32) -> Self {
         Self { slots: ConnectionPool::new(max_connections.div_ceil(CONNECTIONS_PER_SLOT) as usize) }
     }
 
     /// Takes a free slot, or displaces a connection of a host that holds far more slots.
-    pub fn try_acquire(&self, connection: &Connection) -> Option<UnauthenticatedSlot> {
+    pub(crate) fn try_acquire(&self, connection: &Connection) -> Option<UnauthenticatedSlot> {
         let lease = self.slots.try_acquire(connection)?;
         Some(UnauthenticatedSlot { has_sent_message: false, _lease: Some(lease) })
     }
@@ -56,7 +56,7 @@ impl UnauthenticatedConnections {
 
     /// Resolves when the client's next message is overdue: at the authentication deadline, or
     /// earlier if all slots are taken.
-    pub async fn wait_for_timeout(&self, deadline: Instant, has_sent_message: bool) {
+    pub(crate) async fn wait_for_timeout(&self, deadline: Instant, has_sent_message: bool) {
         let timeout = if has_sent_message { MESSAGE_TIMEOUT } else { FIRST_MESSAGE_TIMEOUT };
         let mut next = Instant::now() + timeout;
         while next < deadline {

@@ -58,7 +58,7 @@ impl SharePartitionName {
 /// Returns the configs that the commands of a group depend on. A write batch with such commands
 /// must [require](crate::metadata::image::MetadataImage::require_group_configs) these configs, or a
 /// stale broker could drop a record without its dead letter.
-pub fn delivery_rules(settings: &ShareSettings) -> DeliveryRules {
+pub(crate) fn delivery_rules(settings: &ShareSettings) -> DeliveryRules {
     DeliveryRules {
         delivery_limit: settings.delivery_limit,
         has_dead_letter_queue: settings.dead_letter_topic.is_some(),
@@ -68,13 +68,13 @@ pub fn delivery_rules(settings: &ShareSettings) -> DeliveryRules {
 
 /// Returns the number of records that all groups together have the memory to keep in flight, given
 /// the state's allotment of `--memory`.
-pub fn in_flight_budget(state_limit_bytes: u64) -> u64 {
+pub(crate) fn in_flight_budget(state_limit_bytes: u64) -> u64 {
     state_limit_bytes / IN_FLIGHT_DIVISOR / StateSize::IN_FLIGHT_RECORD_BYTES
 }
 
 /// Counts the records that commands have changed as `event`, and those of them that have reached
 /// the delivery limit.
-pub fn count_releases(metrics: &Metrics, event: ShareEvent, outcomes: &[Outcome]) {
+pub(crate) fn count_releases(metrics: &Metrics, event: ShareEvent, outcomes: &[Outcome]) {
     for outcome in outcomes {
         if let Outcome::RecordsChanged { count, exhausted } = *outcome {
             metrics.record_share_event(event, count.into());

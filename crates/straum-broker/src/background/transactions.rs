@@ -47,13 +47,13 @@ const MAX_TRACKED_IDS: usize = 1_000;
 const TRACKED_ID_BYTES: usize = 40;
 
 /// A transaction number that matches no transaction, which makes the client retry.
-pub const NO_TRANSACTION: u64 = u64::MAX;
+pub(crate) const NO_TRANSACTION: u64 = u64::MAX;
 
 /// The transaction that a connection last saw for each transactional id, for producers that keep
 /// one epoch across transactions. It prevents a delayed request from affecting a later transaction
 /// that the client started on another connection (KAFKA-17754).
 #[derive(Debug, Default)]
-pub struct ConnectionTransactions {
+pub(crate) struct ConnectionTransactions {
     /// Keyed by a hash of the transactional id, which may be long.
     numbers: Mutex<HashMap<u64, SeenTransaction>>,
     hasher: RandomState,
@@ -77,13 +77,13 @@ impl ConnectionTransactions {
     }
 
     /// Forgets a transactional id whose producer reinitializes on this connection.
-    pub fn forget(&self, transactional_id: &str) {
+    pub(crate) fn forget(&self, transactional_id: &str) {
         let id = self.hasher.hash_one(transactional_id);
         self.lock().remove(&id);
     }
 
     /// Returns the memory of the remembered ids, in bytes.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         TRACKED_ID_BYTES * self.lock().capacity()
     }
 
@@ -103,7 +103,7 @@ impl ConnectionTransactions {
 
     /// Returns the [`current_transaction_number`] for a request on this connection, or
     /// [`NO_TRANSACTION`] if the connection last saw another transaction.
-    pub fn number_for_request(&self, engine: &Engine, transactional_id: &str) -> u64 {
+    pub(crate) fn number_for_request(&self, engine: &Engine, transactional_id: &str) -> u64 {
         let current = current_transaction_number(engine, transactional_id);
         let is_open =
             engine.transaction(transactional_id).is_some_and(|state| state.started_at_ms.is_some());
@@ -126,7 +126,7 @@ impl ConnectionTransactions {
     /// unless the client is known to have reached the open transaction. A live client shows that by
     /// retrying. The first transaction of an epoch needs no proof, since the requests of earlier
     /// transactions are fenced.
-    pub fn number_for_end_txn(&self, engine: &Engine, transactional_id: &str) -> u64 {
+    pub(crate) fn number_for_end_txn(&self, engine: &Engine, transactional_id: &str) -> u64 {
         let Some(state) = engine.transaction(transactional_id) else { return NO_TRANSACTION };
         let number = state.number_for_end_request();
         let is_open = state.started_at_ms.is_some();
@@ -142,21 +142,21 @@ impl ConnectionTransactions {
 
 /// Returns the number of the open or next transaction, as far as this broker has applied the
 /// journal.
-pub fn current_transaction_number(engine: &Engine, transactional_id: &str) -> u64 {
+pub(crate) fn current_transaction_number(engine: &Engine, transactional_id: &str) -> u64 {
     engine.transaction(transactional_id).map_or(NO_TRANSACTION, |state| state.number)
 }
 
 /// The transaction that a `Produce` request names. An append carries only the producer id, so this
 /// ties it to the transactional id that was authorized.
 #[derive(Clone, Copy, Debug)]
-pub struct NamedTransaction {
+pub(crate) struct NamedTransaction {
     producer_id: Option<u64>,
     number: u64,
 }
 
 impl NamedTransaction {
     /// Looks up a transactional id. `number` overrides its [`current_transaction_number`].
-    pub fn new(engine: &Engine, transactional_id: &str, number: Option<u64>) -> Self {
+    pub(crate) fn new(engine: &Engine, transactional_id: &str, number: Option<u64>) -> Self {
         let state = engine.transaction(transactional_id);
         let number = number.or(state.map(|state| state.number)).unwrap_or(NO_TRANSACTION);
         Self { producer_id: state.map(|state| state.producer.id), number }
@@ -165,7 +165,7 @@ impl NamedTransaction {
     /// Returns the transaction number for a producer's append, or `None` if the producer belongs to
     /// another transactional id. A producer that this broker does not know yet gets
     /// [`NO_TRANSACTION`]: the engine then finds it unknown too, or has the client retry.
-    pub fn number_for(self, engine: &Engine, producer_id: u64) -> Option<u64> {
+    pub(crate) fn number_for(self, engine: &Engine, producer_id: u64) -> Option<u64> {
         if self.producer_id == Some(producer_id) {
             return Some(self.number);
         }
@@ -174,14 +174,14 @@ impl NamedTransaction {
 }
 
 /// Returns a random producer id below 2⁶².
-pub fn new_producer_id() -> u64 {
+pub(crate) fn new_producer_id() -> u64 {
     let (_, random) = Uuid::new_v4().as_u64_pair();
     random & (u64::MAX >> 2) // Drops the two fixed variant bits of the UUID.
 }
 
 /// Builds the write batch that bumps a transactional id's epoch. It first aborts any open
 /// transaction, unless `expected` is a fenced producer. The last command's outcome is the result.
-pub fn build_init_producer(
+pub(crate) fn build_init_producer(
     broker: &Broker,
     transactional_id: &str,
     timeout_ms: u32,
@@ -212,7 +212,7 @@ pub fn build_init_producer(
 
 /// Adds the command that commits or aborts a transaction. With `bumps_epoch`, the producer gets a
 /// new epoch for its next transaction (KIP-890).
-pub fn push_end_transaction(
+pub(crate) fn push_end_transaction(
     batch: &mut WriteBatch,
     issuer: TransactionalProducer<'_>,
     is_commit: bool,
@@ -249,7 +249,7 @@ fn push_fencing_abort(
 /// producer. The write batch is empty if there is no such transaction.
 ///
 /// Returns `None` if the producer has another epoch.
-pub fn build_forced_abort(
+pub(crate) fn build_forced_abort(
     broker: &Broker,
     producer: ProducerEpoch,
     logs: &[Box<str>],

@@ -190,11 +190,11 @@ pub struct Stall {
 
 /// The entries of a collection that may have been cut to a limit.
 #[derive(Debug, Default)]
-pub struct Excerpt<T> {
+pub(crate) struct Excerpt<T> {
     /// The entries that were kept.
-    pub entries: T,
+    pub(crate) entries: T,
     /// Whether no entry was left out.
-    pub is_complete: bool,
+    pub(crate) is_complete: bool,
 }
 
 /// A partition in which a group has lag.
@@ -254,7 +254,7 @@ pub struct Activity {
 
 impl Activity {
     /// Creates an empty history for a broker whose counters are zero at `now`.
-    pub fn new(now: Now) -> Self {
+    pub(crate) fn new(now: Now) -> Self {
         let state = State { sampled_at_ms: now.elapsed_ms, ..State::default() };
         Self { state: Arc::new(Mutex::new(state)), hasher: RandomState::default() }
     }
@@ -356,7 +356,7 @@ impl Activity {
     }
 
     /// Returns this broker's portion of a chart, oldest first.
-    pub fn points(&self, subject: &ChartSubject, image: &MetadataImage) -> Vec<Point> {
+    pub(crate) fn points(&self, subject: &ChartSubject, image: &MetadataImage) -> Vec<Point> {
         let to_point = |Sample { totals, topics, groups }: &Sample| {
             let empty = Point { traffic: None, latencies: None, lag: None, ..*totals };
             match subject {
@@ -375,7 +375,10 @@ impl Activity {
     }
 
     /// Returns the traffic of the busiest topics in the last sample.
-    pub fn topic_traffic(&self, image: &MetadataImage) -> Excerpt<BTreeMap<String, Traffic>> {
+    pub(crate) fn topic_traffic(
+        &self,
+        image: &MetadataImage,
+    ) -> Excerpt<BTreeMap<String, Traffic>> {
         let state = self.state();
         let Some(Sample { topics, .. }) = state.samples.back() else { return Excerpt::default() };
         let named = topics
@@ -386,14 +389,14 @@ impl Activity {
     }
 
     /// Returns the most brokers that were live at once in the last ten minutes.
-    pub fn recent_broker_count(&self) -> Option<usize> {
+    pub(crate) fn recent_broker_count(&self) -> Option<usize> {
         let state = self.state();
         let recent = state.samples.iter().rev().take(RECENT_SAMPLES);
         recent.map(|sample| sample.totals.broker_count).max()
     }
 
     /// Returns for how long this broker has watched all the groups that it now coordinates.
-    pub fn watched_ms(&self, image: &MetadataImage) -> u64 {
+    pub(crate) fn watched_ms(&self, image: &MetadataImage) -> u64 {
         let state = self.state();
         if state.shard_epochs != shard_epochs(image) {
             return 0;
@@ -402,7 +405,7 @@ impl Activity {
     }
 
     /// Returns the stalls that have lasted for two samples or more.
-    pub fn stalls(&self) -> Excerpt<Vec<Stall>> {
+    pub(crate) fn stalls(&self) -> Excerpt<Vec<Stall>> {
         let state = self.state();
         let lasting =
             state.watched.iter().filter(|(_, progress)| progress.since_ms < state.sampled_at_ms);

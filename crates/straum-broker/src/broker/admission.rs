@@ -15,6 +15,7 @@ use crate::broker::handle::BrokerError;
 use crate::broker::{Broker, CompletionCallback, JournalBackend, WriteError, WriteResult};
 use crate::cluster::membership::Membership;
 use crate::limits::memory::PinnedMemory;
+use crate::metadata::image::MetadataImage;
 use crate::metadata::registers::{ACL_PREFIX, QUOTA_PREFIX, QUOTAS_VERSION, REVOCATIONS};
 
 /// The last eighth of the limit is a reserve, which senders can use only in rations.
@@ -254,7 +255,7 @@ impl Broker {
         }
         let growth = |command: Command<'_>| match command {
             Command::SetRegister { name: REVOCATIONS, .. } => 0, // A deletion must not fail.
-            _ => engine.growth_bytes(&command) + self.image.growth_bytes(engine, &command),
+            _ => engine.growth_bytes(&command) + MetadataImage::growth_bytes(engine, &command),
         };
         let lasting_bytes: u64 = batch.commands().map(growth).sum();
         let growth_bytes = lasting_bytes + temporary.bytes;

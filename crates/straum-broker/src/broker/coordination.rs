@@ -39,15 +39,15 @@ pub struct CoordinatorContext<'a> {
 /// Access to one group whose shard is loaded.
 pub struct GroupContext<'a> {
     /// All groups. Only the requested group may be modified.
-    pub groups: &'a mut Groups,
+    pub(crate) groups: &'a mut Groups,
     /// The broker's metadata.
-    pub image: &'a MetadataImage,
+    pub(crate) image: &'a MetadataImage,
     /// Committed offsets and transactions.
-    pub engine: &'a Engine,
+    pub(crate) engine: &'a Engine,
     /// The broker's time.
-    pub now: Now,
+    pub(crate) now: Now,
     /// The group's shard and its coordinator epoch.
-    pub shard: LoadedShard,
+    pub(crate) shard: LoadedShard,
     proposals: &'a mut Vec<Proposal>,
 }
 
@@ -83,7 +83,7 @@ impl CoordinatorContext<'_> {
     }
 
     /// Returns the broker, for reading the groups of all loaded shards.
-    pub fn broker_with_groups(&mut self) -> &Broker {
+    pub(crate) fn broker_with_groups(&mut self) -> &Broker {
         self.accessed.extend(Shard::all());
         self.broker
     }
@@ -104,12 +104,12 @@ impl CoordinatorContext<'_> {
 
 impl GroupContext<'_> {
     /// Returns whether the group exists: it has or had members, or it has committed offsets.
-    pub fn exists(&self, id: &GroupId) -> bool {
+    pub(crate) fn exists(&self, id: &GroupId) -> bool {
         self.groups.get(id).is_some() || self.engine.committed_offsets(id).next().is_some()
     }
 
     /// Returns whether the group exists and is a share group.
-    pub fn is_share_group(&self, id: &GroupId) -> bool {
+    pub(crate) fn is_share_group(&self, id: &GroupId) -> bool {
         self.groups.get(id).is_some_and(AnyGroup::is_share)
     }
 

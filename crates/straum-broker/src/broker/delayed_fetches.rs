@@ -16,19 +16,19 @@ const MAX_CAPACITY_FACTOR: usize = 4;
 
 /// A fetch that waits for records. Dropping it ends the wait.
 #[derive(Debug)]
-pub struct DelayedFetch {
+pub(crate) struct DelayedFetch {
     missing_bytes: AtomicU64,
     ready: Notify,
 }
 
 impl DelayedFetch {
     /// Creates a fetch that waits for no log yet.
-    pub fn new() -> Arc<Self> {
+    pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self { missing_bytes: AtomicU64::new(u64::MAX), ready: Notify::new() })
     }
 
     /// Waits until enough records are appended and durable.
-    pub async fn wait(&self) {
+    pub(crate) async fn wait(&self) {
         self.ready.notified().await;
     }
 
@@ -64,7 +64,7 @@ impl DelayedFetches {
     /// Lets a fetch wait for `logs` too, until its logs have grown by at most `missing_bytes` in
     /// total. If one of them has records that are not durable yet (`has_unsynced`), the next fsync
     /// wakes the fetch.
-    pub fn add<'a>(
+    pub(crate) fn add<'a>(
         &mut self,
         fetch: &Arc<DelayedFetch>,
         logs: impl Iterator<Item = &'a str>,
@@ -89,19 +89,24 @@ impl DelayedFetches {
     }
 
     /// Lets a `ShareFetch` wait until a log grows, or a share group's progress in it changes.
-    pub fn add_share_fetch(&mut self, fetch: &Arc<DelayedFetch>, log: &str, has_unsynced: bool) {
+    pub(crate) fn add_share_fetch(
+        &mut self,
+        fetch: &Arc<DelayedFetch>,
+        log: &str,
+        has_unsynced: bool,
+    ) {
         self.add(fetch, [log, &share_wait_list(log)].into_iter(), 1, has_unsynced);
     }
 
     /// Wakes the share fetches of a log after the next fsync.
-    pub fn on_share_change(&mut self, log: &str) {
+    pub(crate) fn on_share_change(&mut self, log: &str) {
         if !self.logs.is_empty() {
             self.wake_after_next_sync(&share_wait_list(log));
         }
     }
 
     /// Purges completed fetches.
-    pub fn purge_completed(&mut self) {
+    pub(crate) fn purge_completed(&mut self) {
         self.added = 0;
         self.retained = 0;
         self.logs.retain(|_, wait_list| {
@@ -118,7 +123,7 @@ impl DelayedFetches {
     }
 
     /// Wakes the fetches of a deleted log after the next fsync.
-    pub fn on_log_deleted(&mut self, log_name: &str) {
+    pub(crate) fn on_log_deleted(&mut self, log_name: &str) {
         self.wake_after_next_sync(log_name);
     }
 
@@ -127,13 +132,13 @@ impl DelayedFetches {
     }
 
     /// Wakes every fetch.
-    pub fn wake_all(&mut self) {
+    pub(crate) fn wake_all(&mut self) {
         self.wake_on_next_sync.extend(self.logs.drain().flat_map(|(_, wait_list)| wait_list));
         self.wake_satisfied(std::iter::empty());
     }
 
     /// Wakes the fetches whose logs have grown enough. `grown` has each log's newly durable bytes.
-    pub fn wake_satisfied<'a>(&mut self, grown: impl Iterator<Item = (&'a str, u64)>) {
+    pub(crate) fn wake_satisfied<'a>(&mut self, grown: impl Iterator<Item = (&'a str, u64)>) {
         for fetch in self.wake_on_next_sync.drain(..).filter_map(|fetch| fetch.upgrade()) {
             fetch.ready.notify_one();
         }

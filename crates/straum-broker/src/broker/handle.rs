@@ -219,7 +219,7 @@ impl BrokerHandle {
     }
 
     /// Returns the cluster versions that the broker supports.
-    pub fn cluster_versions(&self) -> SupportedVersions {
+    pub(crate) fn cluster_versions(&self) -> SupportedVersions {
         self.cluster_versions
     }
 
@@ -234,20 +234,20 @@ impl BrokerHandle {
     }
 
     /// Returns the [`MetadataImage::permissions_version`] of the newest durable image.
-    pub fn permissions_version(&self) -> u64 {
+    pub(crate) fn permissions_version(&self) -> u64 {
         self.published.borrow().image.permissions_version()
     }
 
     /// Returns the newest durable image, or `None` if the broker is stale: it has not confirmed the
     /// end of the journal within the last ten seconds.
-    pub fn fresh_image(&self) -> Option<Arc<MetadataImage>> {
+    pub(crate) fn fresh_image(&self) -> Option<Arc<MetadataImage>> {
         let published = self.published.borrow();
         let is_fresh = published.fresh_until.is_none_or(|until| Instant::now() < until);
         is_fresh.then(|| Arc::clone(&published.image))
     }
 
     /// Returns the brokers among which partitions are spread, or `None` if there can be no others.
-    pub fn leaders(&self) -> Option<Arc<LeaderHints>> {
+    pub(crate) fn leaders(&self) -> Option<Arc<LeaderHints>> {
         self.published.borrow().leaders.clone()
     }
 
@@ -255,7 +255,7 @@ impl BrokerHandle {
     ///
     /// # Errors
     /// Returns [`BrokerError::ShuttingDown`] if the broker stops first.
-    pub async fn wait_for_image(
+    pub(crate) async fn wait_for_image(
         &self,
         mut predicate: impl FnMut(&MetadataImage) -> bool,
     ) -> Result<(), BrokerError> {
@@ -315,7 +315,7 @@ impl BrokerHandle {
     /// this call. The future resolves when everything that it saw is durable and published.
     ///
     /// In a cluster, `read` runs outside the fair queue, so requests use
-    /// [`read_barrier`](Self::read_barrier) and [`read_applied`](Self::read_applied) instead.
+    /// `read_barrier` and `read_applied` instead.
     pub fn read<T, F>(&self, read: F) -> impl Future<Output = Result<T, BrokerError>> + use<T, F>
     where
         T: Send + 'static,
@@ -349,7 +349,7 @@ impl BrokerHandle {
 
     /// Reads what this broker has applied. The future resolves when that is durable and published.
     /// After a [`read_barrier`](Self::read_barrier), the read is linearizable.
-    pub fn read_applied<T, F>(
+    pub(crate) fn read_applied<T, F>(
         &self,
         read: F,
     ) -> impl Future<Output = Result<T, BrokerError>> + use<T, F>
@@ -429,7 +429,7 @@ impl BrokerHandle {
     /// Delivers a message from the broker with instance id `peer`: its address if
     /// `is_introduction`, otherwise a journal protocol message. Returns false if the peer must
     /// reconnect, because `secret` has been rotated or its address has been forgotten.
-    pub async fn receive_from_peer(
+    pub(crate) async fn receive_from_peer(
         &self,
         peer: i32,
         secret: ClusterSecret,
@@ -457,7 +457,7 @@ impl BrokerHandle {
     /// # Errors
     /// Fails if the deregistration cannot be written. The other brokers then detect the missing
     /// heartbeats.
-    pub async fn leave_cluster(&self) -> Result<(), WriteError> {
+    pub(crate) async fn leave_cluster(&self) -> Result<(), WriteError> {
         let result = self.enqueue(|broker, sender| {
             let Departure { handovers, mut deregistration } = match &mut broker.journal {
                 JournalBackend::Local(_) => Departure::default(),

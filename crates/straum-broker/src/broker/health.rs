@@ -54,7 +54,7 @@ impl StorageHealth {
 
     /// Counts and logs a read error if it is corruption, and returns whether it is. The caller must
     /// log any other error.
-    pub fn report_corruption(&self, error: &ReadError) -> bool {
+    pub(crate) fn report_corruption(&self, error: &ReadError) -> bool {
         if !error.is_corruption() {
             return false;
         }

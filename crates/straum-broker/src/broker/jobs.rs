@@ -24,7 +24,7 @@ use crate::metadata::image::MetadataImage;
 use crate::metrics::Metrics;
 
 /// The time after which work that can be divided ends its job, and queues another.
-pub const TIME_SLICE: Duration = Duration::from_millis(1);
+pub(crate) const TIME_SLICE: Duration = Duration::from_millis(1);
 
 /// A job that takes longer than this is logged.
 const MAX_JOB_TIME: Duration = Duration::from_millis(10);
@@ -36,7 +36,7 @@ const AUTHORIZATION_GRACE_PERIOD: Duration = Duration::from_secs(25);
 
 tokio::task_local! {
     /// The request on whose behalf the current task queues jobs.
-    pub static CURRENT_REQUEST: Arc<RequestScope>;
+    pub(crate) static CURRENT_REQUEST: Arc<RequestScope>;
 }
 
 /// A request in progress. Work that can outlive its connection holds this, so that the request's
@@ -44,28 +44,28 @@ tokio::task_local! {
 #[derive(Debug)]
 pub struct RequestScope {
     /// The API key.
-    pub api_key: i16,
+    pub(crate) api_key: i16,
     /// The sender.
-    pub client: Arc<Client>,
+    pub(crate) client: Arc<Client>,
     /// The user who is charged for its CPU time.
-    pub user_hash: u64,
+    pub(crate) user_hash: u64,
     /// The connection on which it arrived.
-    pub connection: ConnectionId,
+    pub(crate) connection: ConnectionId,
     /// The earliest time at which the request can have arrived, unless the process was paused.
-    pub waiting_since: Instant,
+    pub(crate) waiting_since: Instant,
     /// When the request had been read completely.
-    pub received_at: Instant,
+    pub(crate) received_at: Instant,
     /// How long its permissions last.
-    pub authorization: RequestAuthorization,
+    pub(crate) authorization: RequestAuthorization,
     /// Whether the request was rejected because its client may have given up on it.
-    pub is_late: AtomicBool,
+    pub(crate) is_late: AtomicBool,
     /// The memory for everything that the request reads, builds or writes.
-    pub memory: Reservation,
+    pub(crate) memory: Reservation,
     /// Whether the request or its response is large enough to delay the other connections of its
     /// thread.
-    pub is_large: AtomicBool,
+    pub(crate) is_large: AtomicBool,
     /// The permissions that the request was found to lack.
-    pub missing_permissions: MissingPermissions,
+    pub(crate) missing_permissions: MissingPermissions,
 }
 
 impl Borrow<Reservation> for RequestScope {
@@ -76,12 +76,12 @@ impl Borrow<Reservation> for RequestScope {
 
 impl RequestScope {
     /// Returns the request of the current task, if it has one.
-    pub fn current() -> Option<Arc<Self>> {
+    pub(crate) fn current() -> Option<Arc<Self>> {
         CURRENT_REQUEST.try_with(Arc::clone).ok()
     }
 
     /// Sets [`is_late`](Self::is_late) if `condition` holds, and returns `condition`.
-    pub fn reject_as_late_if(&self, condition: bool) -> bool {
+    pub(crate) fn reject_as_late_if(&self, condition: bool) -> bool {
         self.is_late.fetch_or(condition, Ordering::Relaxed);
         condition
     }
@@ -89,25 +89,25 @@ impl RequestScope {
 
 /// Decides when a delayed request loses the permissions with which it arrived.
 #[derive(Debug)]
-pub struct RequestAuthorization {
+pub(crate) struct RequestAuthorization {
     /// The [`MetadataImage::permissions_version`] at arrival, unless the request needs no
     /// permissions.
-    pub permissions_version: Option<u64>,
+    pub(crate) permissions_version: Option<u64>,
     /// When the SASL session that admitted the request expires, if ever.
-    pub session_expires_at: Option<Instant>,
+    pub(crate) session_expires_at: Option<Instant>,
     /// The start of the grace period: see [`restart_grace_period`](Self::restart_grace_period).
-    pub authorized_at: Mutex<Instant>,
+    pub(crate) authorized_at: Mutex<Instant>,
 }
 
 impl RequestAuthorization {
     /// Returns whether the SASL session that admitted the request has expired.
-    pub fn has_session_expired(&self) -> bool {
+    pub(crate) fn has_session_expired(&self) -> bool {
         self.session_expires_at.is_some_and(|expiry| Instant::now() >= expiry)
     }
 
     /// Excuses a wait that is part of the protocol, such as a long poll. What the request reads or
     /// writes afterward must be authorized again.
-    pub fn restart_grace_period(&self) {
+    pub(crate) fn restart_grace_period(&self) {
         *self.lock_authorized_at() = Instant::now();
     }
 
@@ -130,7 +130,7 @@ pub struct ConnectionId(u64);
 
 impl ConnectionId {
     /// Returns an unused id.
-    pub fn generate() -> Self {
+    pub(crate) fn generate() -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         Self(NEXT.fetch_add(1, Ordering::Relaxed))
     }

@@ -31,7 +31,7 @@ pub type ChannelBinding = [u8; 32];
 pub type HandshakeResponse = [u8; NONCE_BYTES + MAC_BYTES];
 
 /// Returns 32 bytes, of which 244 bits are random.
-pub fn random_bytes() -> [u8; 32] {
+pub(crate) fn random_bytes() -> [u8; 32] {
     let mut bytes = [0; 32];
     for half in bytes.chunks_exact_mut(16) {
         half.copy_from_slice(Uuid::new_v4().as_bytes());
@@ -83,7 +83,7 @@ pub fn build_hello(initiator: i32, responder: i32) -> HandshakeHello {
 }
 
 /// Responds to a hello. Returns `None` if it is malformed or not addressed to `own_id`.
-pub fn respond_to_hello(
+pub(crate) fn respond_to_hello(
     secret: &ClusterSecret,
     own_id: i32,
     hello: &[u8],
@@ -122,9 +122,9 @@ pub fn verify_response(
 /// messages. A valid MAC also proves that the sender knows the secret.
 pub struct PeerSession {
     /// The instance id of the broker that connected and sends the messages.
-    pub initiator: i32,
+    pub(crate) initiator: i32,
     /// The secret that authenticated the connection.
-    pub secret: ClusterSecret,
+    pub(crate) secret: ClusterSecret,
     key: hmac::Key,
     sequence: u64,
 }
@@ -144,7 +144,7 @@ impl PeerSession {
 
     /// Verifies and strips the MAC. Returns `None` if this is not the sender's next message, in
     /// which case the connection must be closed.
-    pub fn verify(&mut self, signed: &Bytes) -> Option<Bytes> {
+    pub(crate) fn verify(&mut self, signed: &Bytes) -> Option<Bytes> {
         let (proof, message) = signed.split_first_chunk::<MAC_BYTES>()?;
         let is_next: bool = self.sign(message).ct_eq(proof).into();
         is_next.then(|| signed.slice(MAC_BYTES..))
@@ -152,7 +152,7 @@ impl PeerSession {
 
     /// Returns whether no message has been sent yet. The first message is the sender's address, or
     /// a delegation to a console user.
-    pub fn is_first_message(&self) -> bool {
+    pub(crate) fn is_first_message(&self) -> bool {
         self.sequence == 0
     }
 }

@@ -53,7 +53,7 @@ impl JournalError {
 
 /// The reason why a check did not pass.
 #[derive(Debug)]
-pub enum CheckError {
+pub(crate) enum CheckError {
     /// A request failed, so the check has to be repeated.
     Inconclusive,
     /// The broker must stop.

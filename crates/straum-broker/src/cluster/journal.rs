@@ -99,7 +99,7 @@ const REFRESH_TOKEN: RequestToken = 0;
 
 /// The completion of a storage request, or news of an inter-broker connection.
 #[derive(Debug)]
-pub enum StorageEvent {
+pub(crate) enum StorageEvent {
     /// A put has completed.
     Put(ObjectLocation, PutResponse),
     /// A lookup of an entry has completed.
@@ -127,24 +127,24 @@ pub enum StorageEvent {
 
 /// A proposal of this broker that has been applied.
 #[derive(Debug)]
-pub struct CompletedProposal {
+pub(crate) struct CompletedProposal {
     /// The token that [`ClusterJournal::propose`] returned.
-    pub token: RequestToken,
+    pub(crate) token: RequestToken,
     /// The outcome of each command.
-    pub outcomes: Vec<Outcome>,
+    pub(crate) outcomes: Vec<Outcome>,
 }
 
 /// The progress since the last [`ClusterJournal::poll`].
 #[derive(Debug)]
-pub struct JournalProgress {
+pub(crate) struct JournalProgress {
     /// The changes made by the applied entries.
-    pub applied: AppliedChanges,
+    pub(crate) applied: AppliedChanges,
     /// This broker's applied proposals.
-    pub completed: Vec<CompletedProposal>,
+    pub(crate) completed: Vec<CompletedProposal>,
     /// The completed read barriers.
-    pub barriers: Vec<RequestToken>,
+    pub(crate) barriers: Vec<RequestToken>,
     /// The instance ids of the peers that have refused a connection.
-    pub refusing_peers: Vec<i32>,
+    pub(crate) refusing_peers: Vec<i32>,
 }
 
 /// Old objects that are deleted if they are unreferenced.
@@ -293,29 +293,29 @@ impl ClusterJournal {
     }
 
     /// Returns whether all entries that existed at startup have been applied, and none is missing.
-    pub fn is_ready(&self) -> bool {
+    pub(crate) fn is_ready(&self) -> bool {
         self.history_checked_at_ns.is_some()
     }
 
     /// Returns when this broker becomes stale, unless it confirms the end of the journal again.
-    pub fn fresh_until(&self) -> Instant {
+    pub(crate) fn fresh_until(&self) -> Instant {
         self.opened_at + Duration::from_nanos(self.replica.caught_up_at_ns() + STALE_AFTER_NS)
     }
 
     /// Returns whether [`fresh_until`](Self::fresh_until) has passed.
-    pub fn is_stale(&self) -> bool {
+    pub(crate) fn is_stale(&self) -> bool {
         Instant::now() >= self.fresh_until()
     }
 
     /// Returns whether writes are stalled: the broker is stale, or no proposal has completed for 25
     /// seconds.
-    pub fn is_unavailable(&self) -> bool {
+    pub(crate) fn is_unavailable(&self) -> bool {
         self.is_stale()
             || self.in_flight_count > 0 && self.now_ns() >= self.waiting_since_ns + WRITE_TIMEOUT_NS
     }
 
     /// Returns the next proposal that has become 25 seconds old. It may still complete.
-    pub fn take_timed_out_proposal(&mut self) -> Option<RequestToken> {
+    pub(crate) fn take_timed_out_proposal(&mut self) -> Option<RequestToken> {
         let now_ns = self.now_ns();
         let oldest = self.proposals.first_entry()?;
         if now_ns < oldest.get() + WRITE_TIMEOUT_NS {
@@ -327,14 +327,14 @@ impl ClusterJournal {
 
     /// Restarts the timeouts of the proposals in flight. After an outage they are about to
     /// complete, so their age is no reason to reject new proposals.
-    pub fn reset_write_timeouts(&mut self) {
+    pub(crate) fn reset_write_timeouts(&mut self) {
         let now_ns = self.now_ns();
         self.waiting_since_ns = now_ns;
         self.proposals.values_mut().for_each(|at_ns| *at_ns = now_ns);
     }
 
     /// Returns why records are rejected, or `None` if they are accepted.
-    pub fn write_failure(&self) -> Option<&'static str> {
+    pub(crate) fn write_failure(&self) -> Option<&'static str> {
         let has_database = self.store.profile.has_database();
         Some(match (self.is_stale(), self.is_unavailable()) {
             (true, _) if has_database => "PostgreSQL is unreachable, or confirms no commits",
@@ -352,12 +352,12 @@ impl ClusterJournal {
     }
 
     /// Returns the size of the segment list, which limits how much a cluster retains.
-    pub fn segment_list_size(&self) -> SegmentListSize {
+    pub(crate) fn segment_list_size(&self) -> SegmentListSize {
         self.replica.segment_list_size()
     }
 
     /// Sets the time of future entries. Brokers should agree on it, since retention depends on it.
-    pub fn set_time(&mut self, now: Now) {
+    pub(crate) fn set_time(&mut self, now: Now) {
         self.replica.set_time(self.now_ns(), now.time_ms);
     }
 
@@ -376,7 +376,7 @@ impl ClusterJournal {
     ///
     /// # Errors
     /// Fails if the write batch is invalid or the journal is unavailable. It will never be applied.
-    pub fn propose(&mut self, batch: &WriteBatch) -> Result<RequestToken, Rejection> {
+    pub(crate) fn propose(&mut self, batch: &WriteBatch) -> Result<RequestToken, Rejection> {
         if self.is_unavailable() {
             return Err(Rejection::NoCapacity("storage is unavailable".into()));
         }
@@ -393,19 +393,19 @@ impl ClusterJournal {
 
     /// Sets a barrier that completes when every entry that exists now is applied. Concurrent
     /// barriers wait for the same storage requests.
-    pub fn read_barrier(&mut self) -> RequestToken {
+    pub(crate) fn read_barrier(&mut self) -> RequestToken {
         let token = self.next_token();
         self.replica.read_barrier(self.now_ns(), token);
         token
     }
 
     /// Cancels a barrier that no longer has a waiter.
-    pub fn cancel_barrier(&mut self, token: RequestToken) {
+    pub(crate) fn cancel_barrier(&mut self, token: RequestToken) {
         self.replica.cancel(token);
     }
 
     /// Polls for new entries, unless the replica is known to be up to date.
-    pub fn poll_for_new_entries(&mut self) {
+    pub(crate) fn poll_for_new_entries(&mut self) {
         let now_ns = self.now_ns();
         self.replica.handle_local_read(now_ns);
         if now_ns >= self.replica.caught_up_at_ns() + CONFIRM_INTERVAL_NS {
@@ -447,18 +447,18 @@ impl ClusterJournal {
     }
 
     /// Returns the channel that becomes ready when [`handle_events`](Self::handle_events) has work.
-    pub fn event_receiver(&self) -> Receiver<StorageEvent> {
+    pub(crate) fn event_receiver(&self) -> Receiver<StorageEvent> {
         self.event_receiver.clone()
     }
 
     /// Returns the time until [`handle_events`](Self::handle_events) must run even without an
     /// event.
-    pub fn next_timeout(&self) -> Option<Duration> {
+    pub(crate) fn next_timeout(&self) -> Option<Duration> {
         Some(Duration::from_nanos(self.timeout_at_ns?.saturating_sub(self.now_ns())))
     }
 
     /// Feeds the completed requests and an expired timer to the replica.
-    pub fn handle_events(&mut self) {
+    pub(crate) fn handle_events(&mut self) {
         while let Ok(event) = self.event_receiver.try_recv() {
             self.handle_event(event);
         }
@@ -534,7 +534,7 @@ impl ClusterJournal {
     ///
     /// # Errors
     /// Fails if the replica has failed or the storage has lost history. The broker must then stop.
-    pub fn poll(&mut self) -> Result<JournalProgress, JournalError> {
+    pub(crate) fn poll(&mut self) -> Result<JournalProgress, JournalError> {
         let ready = self.replica.poll();
         let now_ns = self.now_ns();
         if let Some(failure) = self.failure.clone().or(ready.failure.map(JournalError::Replica)) {
@@ -602,7 +602,7 @@ impl ClusterJournal {
 
     /// Stops all other brokers, including those that use another database server. The future must
     /// run before this journal is dropped.
-    pub fn halt_cluster(&self, reason: String) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn halt_cluster(&self, reason: String) -> impl Future<Output = ()> + use<> {
         // A broker that never joined may have been given a copy of a healthy cluster's database.
         if self.is_ready() {
             self.peers.broadcast(&ControlMessage::Halt(reason.clone()));
@@ -618,7 +618,7 @@ impl ClusterJournal {
     }
 
     /// Returns the runtime that performs the journal's I/O.
-    pub fn runtime(&self) -> &Handle {
+    pub(crate) fn runtime(&self) -> &Handle {
         &self.runtime
     }
 
@@ -738,7 +738,7 @@ impl ClusterJournal {
 
     /// Starts the maintenance that is due: trimming, and either a segment rewrite or a garbage
     /// collection. A rewrite passes the corruption that it steps over to `report`.
-    pub fn maintain_storage(&mut self, report: impl FnMut(&ReadError) + Send + 'static) {
+    pub(crate) fn maintain_storage(&mut self, report: impl FnMut(&ReadError) + Send + 'static) {
         let now_ns = self.now_ns();
         if now_ns >= self.trim_at_ns {
             self.trim();
@@ -827,7 +827,7 @@ impl ClusterJournal {
 
     /// Connects to the other brokers once the secret is known, and sends this broker's address to
     /// new peers.
-    pub fn update_peer_connections(
+    pub(crate) fn update_peer_connections(
         &mut self,
         own_id: i32,
         own_address: &[u8],
@@ -844,12 +844,12 @@ impl ClusterJournal {
     }
 
     /// Returns whether there is an inter-broker connection to this instance id.
-    pub fn is_peer(&self, id: i32) -> bool {
+    pub(crate) fn is_peer(&self, id: i32) -> bool {
         self.peers.peer(id).is_some()
     }
 
     /// Stops waiting for a peer that has probably failed.
-    pub fn abandon_peer(&mut self, id: i32) {
+    pub(crate) fn abandon_peer(&mut self, id: i32) {
         let now_ns = self.now_ns();
         if let Some(peer) = self.peers.peer(id) {
             self.replica.remove_peer(now_ns, peer);
@@ -858,17 +858,17 @@ impl ClusterJournal {
     }
 
     /// Sends a message to all peers.
-    pub fn broadcast(&self, message: &ControlMessage) {
+    pub(crate) fn broadcast(&self, message: &ControlMessage) {
         self.peers.broadcast(message);
     }
 
     /// Makes the next [`poll`](Self::poll) fail, because a peer has stopped the cluster.
-    pub fn handle_halt(&mut self, reason: String) {
+    pub(crate) fn handle_halt(&mut self, reason: String) {
         self.failure = Some(JournalError::Diverged(reason));
     }
 
     /// Handles a replica's message from the broker with this instance id.
-    pub fn handle_peer_message(&mut self, id: i32, message: &[u8]) {
+    pub(crate) fn handle_peer_message(&mut self, id: i32, message: &[u8]) {
         let now_ns = self.now_ns();
         let Some(peer) = self.peers.peer(id) else { return };
         if let Err(error) = self.replica.handle_message(now_ns, peer, message) {

@@ -98,11 +98,11 @@ struct ShardMove {
 
 /// The writes with which a broker leaves its cluster.
 #[derive(Debug, Default)]
-pub struct Departure {
+pub(crate) struct Departure {
     /// The writes that hand over the broker's shards.
-    pub handovers: Vec<WriteBatch>,
+    pub(crate) handovers: Vec<WriteBatch>,
     /// The write that deletes the broker's register.
-    pub deregistration: WriteBatch,
+    pub(crate) deregistration: WriteBatch,
 }
 
 /// The error for a broker that clients could not distinguish from an older, live broker.
@@ -166,7 +166,7 @@ fn broker_register(id: i32) -> String {
 }
 
 /// Returns the highest supported cluster version of each registered broker.
-pub fn registered_cluster_versions(engine: &Engine) -> impl Iterator<Item = VersionLimit> {
+pub(crate) fn registered_cluster_versions(engine: &Engine) -> impl Iterator<Item = VersionLimit> {
     let values = engine.registers(BROKER_PREFIX).map(|(_, _, value)| value);
     let registrations = values.flat_map(serde_json::from_slice::<Registration>);
     registrations.map(|broker| VersionLimit {
@@ -191,7 +191,7 @@ fn assign_shard(image: &MetadataImage, ShardMove { shard, target }: ShardMove) -
 impl Membership {
     /// Creates the membership view of a broker that advertises `own_address`, from the
     /// registrations in the journal. `process` identifies the broker to an operator.
-    pub fn new(
+    pub(crate) fn new(
         own_address: BrokerAddress,
         process: String,
         cluster_versions: SupportedVersions,
@@ -228,7 +228,7 @@ impl Membership {
     }
 
     /// Applies a change to a broker's register. Other registers are ignored.
-    pub fn apply_register_change(&mut self, register: &str, engine: &Engine, now: Now) {
+    pub(crate) fn apply_register_change(&mut self, register: &str, engine: &Engine, now: Now) {
         let Some(id) = parse_broker_id(register) else { return };
         self.joining.remove(&id);
         self.partitioned.remove(&id);
@@ -289,7 +289,7 @@ impl Membership {
     }
 
     /// Returns the number of brokers that use the journal, including this one.
-    pub fn broker_count(&self) -> usize {
+    pub(crate) fn broker_count(&self) -> usize {
         1 + self.active_ids.len()
     }
 
@@ -297,12 +297,12 @@ impl Membership {
     ///
     /// # Errors
     /// Fails if an older broker has claimed it.
-    pub fn check_address(&self) -> Result<(), DuplicateAddress> {
+    pub(crate) fn check_address(&self) -> Result<(), DuplicateAddress> {
         self.rejection.clone().map_or(Ok(()), Err)
     }
 
     /// Adds a joining broker, unless there are too many.
-    pub fn add_joining_broker(&mut self, id: i32, address: BrokerAddress, now: Now) {
+    pub(crate) fn add_joining_broker(&mut self, id: i32, address: BrokerAddress, now: Now) {
         self.joining.retain(|_, broker| broker.was_seen_within(JOIN_TIMEOUT_MS, now));
         if id != self.instance_id && self.joining.len() < MAX_JOINING_BROKERS {
             self.joining.insert(id, KnownBroker { address, last_seen_ms: now.elapsed_ms });
@@ -310,7 +310,7 @@ impl Membership {
     }
 
     /// Records a ping from a broker that is in contact with these others.
-    pub fn record_ping(&mut self, id: i32, contacts: Vec<i32>, now: Now) {
+    pub(crate) fn record_ping(&mut self, id: i32, contacts: Vec<i32>, now: Now) {
         self.detector.record_ping(id, contacts, self.instance_id, now.elapsed_ms);
         if let Some(broker) = self.joining.get_mut(&id) {
             broker.last_seen_ms = now.elapsed_ms;
@@ -318,23 +318,23 @@ impl Membership {
     }
 
     /// Records that a broker has refused a connection. Returns whether that is news.
-    pub fn record_refusal(&mut self, id: i32) -> bool {
+    pub(crate) fn record_refusal(&mut self, id: i32) -> bool {
         self.detector.record_refusal(id)
     }
 
     /// Records the time between two iterations of the event loop, in milliseconds.
-    pub fn record_pause(&mut self, pause_ms: u64) {
+    pub(crate) fn record_pause(&mut self, pause_ms: u64) {
         self.detector.record_pause(pause_ms);
     }
 
     /// Returns the contents of a ping to all peers, if one is due.
-    pub fn ping_if_due(&mut self, now: Now) -> Option<Vec<i32>> {
+    pub(crate) fn ping_if_due(&mut self, now: Now) -> Option<Vec<i32>> {
         let is_registered = |id| self.other_brokers.contains_key(&id);
         self.detector.ping_if_due(now.elapsed_ms, is_registered)
     }
 
     /// Returns the time of the next ping, in milliseconds of the monotonic clock.
-    pub fn next_ping_ms(&self) -> u64 {
+    pub(crate) fn next_ping_ms(&self) -> u64 {
         self.detector.next_ping_ms()
     }
 
@@ -343,7 +343,7 @@ impl Membership {
     }
 
     /// Returns the writes that deregister the failed brokers, unless they heartbeat first.
-    pub fn plan_evictions(&self, engine: &Engine, now: Now) -> Vec<WriteBatch> {
+    pub(crate) fn plan_evictions(&self, engine: &Engine, now: Now) -> Vec<WriteBatch> {
         if self.is_leaving() {
             return Vec::new();
         }
@@ -371,7 +371,7 @@ impl Membership {
     }
 
     /// Returns the inter-broker address of the broker that clients know by this id.
-    pub fn peer_with_node_id(&self, node_id: i32) -> Option<PeerAddress> {
+    pub(crate) fn peer_with_node_id(&self, node_id: i32) -> Option<PeerAddress> {
         let brokers = self.other_brokers.iter();
         let matching = brokers.filter(|(_, broker)| broker.address.node_id() == node_id);
         // A restarted broker briefly appears twice.
@@ -388,13 +388,13 @@ impl Membership {
     }
 
     /// Returns this broker's address, encoded for other brokers.
-    pub fn encoded_address(&self) -> Vec<u8> {
+    pub(crate) fn encoded_address(&self) -> Vec<u8> {
         to_json(&self.own_address).into_bytes()
     }
 
     /// Returns the heartbeat write, if one is due. It also deregisters long-dead brokers and
     /// duplicates.
-    pub fn heartbeat_if_due(&mut self, now: Now) -> Option<WriteBatch> {
+    pub(crate) fn heartbeat_if_due(&mut self, now: Now) -> Option<WriteBatch> {
         let lost_contacts = || self.detector.lost_contacts(self.instance_id, now.elapsed_ms);
         let has_news = !lost_contacts().eq(self.lost_contacts.iter().copied());
         if self.is_leaving() || !has_news && now.elapsed_ms < self.next_heartbeat_ms {
@@ -431,7 +431,7 @@ impl Membership {
     }
 
     /// Makes a heartbeat due immediately.
-    pub fn retry_heartbeat(&mut self) {
+    pub(crate) fn retry_heartbeat(&mut self) {
         if !self.is_leaving() {
             self.next_heartbeat_ms = 0;
         }
@@ -440,7 +440,7 @@ impl Membership {
     /// Returns the writes that take over the orphaned shards assigned to this broker. If there are
     /// none, hands over one shard that is assigned to another broker. Shards with a rebalancing
     /// group move last.
-    pub fn plan_shard_moves(
+    pub(crate) fn plan_shard_moves(
         &mut self,
         image: &MetadataImage,
         groups: &Groups,
@@ -488,7 +488,7 @@ impl Membership {
     }
 
     /// Stops heartbeating, and returns the writes with which this broker leaves.
-    pub fn leave(&mut self, image: &MetadataImage, now: Now) -> Departure {
+    pub(crate) fn leave(&mut self, image: &MetadataImage, now: Now) -> Departure {
         self.next_heartbeat_ms = u64::MAX;
         let handovers = self.shards_to_hand_over(image, now);
         Departure {
@@ -498,7 +498,7 @@ impl Membership {
     }
 
     /// Returns whether [`leave`](Self::leave) was called.
-    pub fn is_leaving(&self) -> bool {
+    pub(crate) fn is_leaving(&self) -> bool {
         self.next_heartbeat_ms == u64::MAX
     }
 
@@ -514,7 +514,7 @@ impl Membership {
 
     /// Restarts the session timeouts of all brokers, after a period in which no heartbeat could
     /// arrive.
-    pub fn reset_timeouts(&mut self, now: Now) {
+    pub(crate) fn reset_timeouts(&mut self, now: Now) {
         self.detector.reset(now.elapsed_ms);
         for broker in self.other_brokers.values_mut() {
             broker.last_seen_ms = now.elapsed_ms;
@@ -522,7 +522,7 @@ impl Membership {
     }
 
     /// Returns whether a broker's last heartbeat is within the session timeout.
-    pub fn is_alive(&self, id: i32, now: Now) -> bool {
+    pub(crate) fn is_alive(&self, id: i32, now: Now) -> bool {
         let other =
             self.other_brokers.get(&id).filter(|other| !self.is_previous_incarnation(other));
         id == self.instance_id
@@ -549,7 +549,7 @@ impl Membership {
     }
 
     /// Returns whether this broker is advertised as a partition's leader.
-    pub fn is_partition_leader(&self, topic: &Topic, partition: i32, now: Now) -> bool {
+    pub(crate) fn is_partition_leader(&self, topic: &Topic, partition: i32, now: Now) -> bool {
         let weight = |address: &BrokerAddress| leader_weight(address.node_id(), topic, partition);
         let own_weight = weight(&self.own_address);
         self.other_live_brokers(now).all(|(_, address)| weight(address) <= own_weight)
@@ -572,12 +572,12 @@ impl Membership {
     }
 
     /// Returns the random id of this process.
-    pub fn instance_id(&self) -> i32 {
+    pub(crate) fn instance_id(&self) -> i32 {
         self.instance_id
     }
 
     /// Returns the broker id that clients see.
-    pub fn node_id(&self) -> i32 {
+    pub(crate) fn node_id(&self) -> i32 {
         self.own_address.node_id()
     }
 
@@ -587,12 +587,12 @@ impl Membership {
     }
 
     /// Returns the ids by which clients know the other live brokers.
-    pub fn peer_node_ids(&self, now: Now) -> BTreeSet<i32> {
+    pub(crate) fn peer_node_ids(&self, now: Now) -> BTreeSet<i32> {
         self.other_live_brokers(now).map(|(_, address)| address.node_id()).collect()
     }
 
     /// Returns a live broker as advertised on a listener, or `None` if it has no such listener.
-    pub fn node(&self, id: i32, now: Now, listener: usize) -> Option<Node> {
+    pub(crate) fn node(&self, id: i32, now: Now, listener: usize) -> Option<Node> {
         if id == self.instance_id {
             return self.advertise(&self.own_address, listener);
         }

@@ -98,7 +98,7 @@ impl SendQueue {
 /// A message between brokers that is not for the replica. It starts with a zero byte, where the
 /// replica's messages have their format version.
 #[derive(Debug, PartialEq, Eq)]
-pub enum ControlMessage {
+pub(crate) enum ControlMessage {
     /// The sender is running, and is in contact with the brokers that have these instance ids.
     Ping(Vec<i32>),
     /// The sender has found the journal's history lost or forked, as this text describes.
@@ -119,7 +119,7 @@ impl ControlMessage {
     }
 
     /// Returns `None` for any other kind of message.
-    pub fn decode(message: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(message: &[u8]) -> Option<Self> {
         match message {
             [CONTROL_MARKER, PING_KIND, ids @ ..] => {
                 let (ids, _) = ids.as_chunks();

@@ -18,7 +18,7 @@ use crate::cluster::handshake::ChannelBinding;
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-Channel-Binding";
 
 /// Returns the channel binding: a value unique to the connection, which both ends know.
-pub fn channel_binding<T>(connection: &ConnectionCommon<T>) -> ChannelBinding {
+pub(crate) fn channel_binding<T>(connection: &ConnectionCommon<T>) -> ChannelBinding {
     connection
         .export_keying_material(ChannelBinding::default(), EXPORTER_LABEL, None)
         .unwrap_or_default()

@@ -37,7 +37,7 @@ const CLASSES_PER_WORK: usize = 4;
 
 /// A partition assignment strategy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Assignor {
+pub(crate) enum Assignor {
     /// Balances partition counts across members, and keeps existing assignments where possible.
     #[default]
     Uniform,
@@ -48,7 +48,7 @@ pub enum Assignor {
 
 impl Assignor {
     /// Returns the assignor's name in the Kafka protocol.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Uniform => "uniform",
             Self::Range => "range",
@@ -56,7 +56,7 @@ impl Assignor {
     }
 
     /// Returns the assignor with this name.
-    pub fn from_name(name: &str) -> Option<Self> {
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
         [Self::Uniform, Self::Range].into_iter().find(|assignor| assignor.name() == name)
     }
 }

@@ -582,7 +582,7 @@ impl ClassicGroup {
     }
 
     /// Returns the protocol type, such as `consumer` or `connect`.
-    pub fn protocol_type(&self) -> &StrBytes {
+    pub(crate) fn protocol_type(&self) -> &StrBytes {
         &self.protocol_type
     }
 
@@ -620,7 +620,7 @@ impl ClassicGroup {
     }
 
     /// Describes the group for `DescribeGroups`. The group id is left unset.
-    pub fn describe(&self) -> DescribedGroup {
+    pub(crate) fn describe(&self) -> DescribedGroup {
         let is_stable = self.state == ClassicGroupState::Stable;
         let members = self.members.iter().map(|member| {
             let described = DescribedGroupMember::default()

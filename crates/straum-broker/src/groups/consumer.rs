@@ -4,7 +4,7 @@
 //! rebalance.
 
 mod classic_members;
-pub mod description;
+pub(crate) mod description;
 mod member;
 mod target;
 
@@ -355,7 +355,7 @@ impl ConsumerGroup {
     }
 
     /// Returns whether the group has a member with this id that is not a classic one.
-    pub fn has_consumer_protocol_member(&self, id: &StrBytes) -> bool {
+    pub(crate) fn has_consumer_protocol_member(&self, id: &StrBytes) -> bool {
         self.members.get(id).is_some_and(|member| !member.info().is_classic())
     }
 
@@ -363,7 +363,7 @@ impl ConsumerGroup {
     ///
     /// # Errors
     /// Returns the error code for the client.
-    pub fn validate_offset_fetch(
+    pub(crate) fn validate_offset_fetch(
         &self,
         member_id: &StrBytes,
         epoch: i32,

@@ -34,16 +34,16 @@ const ASSIGNOR_POLL_INTERVAL_MS: u64 = 1;
 #[derive(Clone, Copy, Debug)]
 pub struct LoadedShard {
     /// Distinguishes this load from every other load in the process, even within one epoch.
-    pub id: u64,
+    pub(crate) id: u64,
     /// When the shard was loaded.
-    pub loaded_at: Now,
+    pub(crate) loaded_at: Now,
     shard: Shard,
     epoch: RegisterVersion,
 }
 
 impl LoadedShard {
     /// Makes a write batch conditional on the coordinator epoch.
-    pub fn fence(&self, batch: &mut WriteBatch) {
+    pub(crate) fn fence(&self, batch: &mut WriteBatch) {
         batch.require_version(self.shard.register_name(), self.epoch);
     }
 }
@@ -123,7 +123,7 @@ impl GroupCoordinator {
 
     /// Runs the timers that are due, and keeps the background assignor busy.
     /// [`take_writes`](Self::take_writes) must be called afterward.
-    pub fn tick(&mut self, image: &MetadataImage, now: Now) {
+    pub(crate) fn tick(&mut self, image: &MetadataImage, now: Now) {
         self.groups.tick(image, now);
 
         if let Some(finished) = self.assignor.take_if(|assignor| assignor.thread.is_finished()) {
@@ -209,7 +209,7 @@ impl GroupCoordinator {
     }
 
     /// Drops a shard's groups from memory, and fails the responses that wait for its writes.
-    pub fn unload(&mut self, shard: Shard) {
+    pub(crate) fn unload(&mut self, shard: Shard) {
         let state = &mut self.shards[shard.index()];
         for waiter in state.writes.iter_mut().flat_map(|waiters| waiters.drain(..)) {
             waiter.send(false).ok(); // The client may have disconnected.
@@ -223,7 +223,7 @@ impl GroupCoordinator {
 
     /// Takes the membership changes since the last call, as one atomic write batch per shard. The
     /// caller must propose each immediately, then call
-    /// [`on_write_rejected`](Self::on_write_rejected) or
+    /// `on_write_rejected` or
     /// [`on_write_completed`](Self::on_write_completed).
     ///
     /// # Panics
@@ -252,7 +252,7 @@ impl GroupCoordinator {
     /// Returns a receiver that resolves to `true` when the shard's membership writes so far are
     /// applied, or to `false` if the shard is unloaded first. Returns `None` if no write is in
     /// flight.
-    pub fn watch_pending_writes(&mut self, shard: Shard) -> Option<oneshot::Receiver<bool>> {
+    pub(crate) fn watch_pending_writes(&mut self, shard: Shard) -> Option<oneshot::Receiver<bool>> {
         let waiters = self.shards[shard.index()].writes.back_mut()?;
         let (waiter, written) = oneshot::channel();
         waiters.push(waiter);
@@ -260,7 +260,7 @@ impl GroupCoordinator {
     }
 
     /// Records that the shard's newest write was rejected and will never be applied.
-    pub fn on_write_rejected(&mut self, shard: Shard) {
+    pub(crate) fn on_write_rejected(&mut self, shard: Shard) {
         self.unload(shard);
         self.shards[shard.index()].writes.pop_back();
     }

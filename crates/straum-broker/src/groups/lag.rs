@@ -61,7 +61,7 @@ fn lag(bounds: &LogBounds, committed: Option<&CommittedOffset<'_>>) -> u64 {
 }
 
 /// Returns the offsets of a log from its start offset to its high watermark.
-pub fn retained_offsets(engine: &Engine, log: &str) -> Range<Offset> {
+pub(crate) fn retained_offsets(engine: &Engine, log: &str) -> Range<Offset> {
     engine.bounds(log).map_or(0..0, |bounds| bounds.start_offset..bounds.high_watermark)
 }
 
@@ -69,11 +69,11 @@ pub fn retained_offsets(engine: &Engine, log: &str) -> Range<Offset> {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct InFlightCounts {
     /// The records that a member holds.
-    pub acquired: u64,
+    pub(crate) acquired: u64,
     /// The records that wait to be delivered again.
-    pub available: u64,
+    pub(crate) available: u64,
     /// The records that wait for their dead letters.
-    pub archiving: u64,
+    pub(crate) archiving: u64,
 }
 
 impl InFlightCounts {
@@ -341,7 +341,7 @@ pub struct LagScan {
 
 impl LagScan {
     /// Returns a scan of only the share groups.
-    pub fn of_share_groups() -> Self {
+    pub(crate) fn of_share_groups() -> Self {
         Self { skips_consumer_groups: true, ..Self::default() }
     }
 
@@ -358,14 +358,14 @@ impl LagScan {
 
     /// Decodes the assignments that were too large for the previous page. Call this before each
     /// [`read_page`](Self::read_page), and not on the broker's thread.
-    pub fn prepare_page(&mut self, image: &MetadataImage) {
+    pub(crate) fn prepare_page(&mut self, image: &MetadataImage) {
         if let Some(group) = &mut self.current {
             group.resolve_assignments(image);
         }
     }
 
     /// Reads the next page, which takes about a millisecond and may be empty.
-    pub fn read_page(
+    pub(crate) fn read_page(
         &mut self,
         coordinator: &GroupCoordinator,
         engine: &Engine,

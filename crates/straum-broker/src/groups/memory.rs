@@ -84,7 +84,7 @@ impl GroupMemory {
 
     /// Returns whether three quarters of the allotment are in use, so that the heaviest tenant may
     /// soon be rejected.
-    pub fn is_scarce(&self) -> bool {
+    pub(crate) fn is_scarce(&self) -> bool {
         self.used_bytes > self.limit_bytes / 4 * 3
     }
 

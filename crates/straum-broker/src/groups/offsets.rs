@@ -18,7 +18,10 @@ const NO_LEADER_EPOCH: [u8; 4] = (-1_i32).to_be_bytes();
 ///
 /// # Errors
 /// Returns `OFFSET_METADATA_TOO_LARGE` if there are more than `max_len`.
-pub fn check_metadata(metadata: Option<&StrBytes>, max_len: usize) -> Result<(), ResponseError> {
+pub(crate) fn check_metadata(
+    metadata: Option<&StrBytes>,
+    max_len: usize,
+) -> Result<(), ResponseError> {
     let is_too_long =
         |text: &StrBytes| text.len() > max_len && text.encode_utf16().count() > max_len;
     if metadata.is_some_and(is_too_long) {
@@ -69,7 +72,7 @@ impl<'a> OffsetCommit<'a> {
 }
 
 /// Decodes the leader epoch and the metadata of a committed offset.
-pub fn decode_epoch_and_metadata(committed: &CommittedOffset<'_>) -> (i32, StrBytes) {
+pub(crate) fn decode_epoch_and_metadata(committed: &CommittedOffset<'_>) -> (i32, StrBytes) {
     let (epoch, metadata) =
         committed.metadata.split_first_chunk().unwrap_or((&NO_LEADER_EPOCH, b""));
     let metadata = String::from_utf8_lossy(metadata).into_owned();
@@ -79,7 +82,7 @@ pub fn decode_epoch_and_metadata(committed: &CommittedOffset<'_>) -> (i32, StrBy
 /// Returns the commands that delete a group's expired offsets among those of `logs`. An offset
 /// expires if the group has been empty for the retention period, or if it is that old and the group
 /// no longer subscribes to its topic.
-pub fn expiration_commands<'a>(
+pub(crate) fn expiration_commands<'a>(
     group: &'a GroupId,
     logs: &'a [String],
     groups: &Groups,

@@ -273,7 +273,7 @@ impl ShareGroup {
     }
 
     /// Takes a snapshot for `ShareGroupDescribe`.
-    pub fn snapshot(&self) -> ShareGroupSnapshot {
+    pub(crate) fn snapshot(&self) -> ShareGroupSnapshot {
         let members = self.members.iter().map(|member| MemberSnapshot {
             info: member.info().clone(),
             epoch: member.state.epoch,
@@ -338,7 +338,7 @@ impl Group for ShareGroup {
 /// A share group as of one moment. Its description can be many times larger, and is not built on
 /// the broker's thread.
 #[derive(Debug)]
-pub struct ShareGroupSnapshot {
+pub(crate) struct ShareGroupSnapshot {
     /// The description without members.
     group: DescribedGroup,
     members: Vec<MemberSnapshot>,
@@ -354,12 +354,12 @@ struct MemberSnapshot {
 
 impl ShareGroupSnapshot {
     /// Returns the memory that the snapshot may keep alive, in bytes.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.memory_bytes
     }
 
     /// Returns the memory that [`describe`](Self::describe) allocates, in bytes.
-    pub fn description_bytes(&self, image: &MetadataImage) -> usize {
+    pub(crate) fn description_bytes(&self, image: &MetadataImage) -> usize {
         let members = self.members.iter().map(|member| {
             let name_bytes = member.info.topic_names.iter().count() * size_of::<TopicName>();
             let assignment_bytes =
@@ -370,7 +370,7 @@ impl ShareGroupSnapshot {
     }
 
     /// Describes the group. The group id is left unset.
-    pub fn describe(self, image: &MetadataImage) -> DescribedGroup {
+    pub(crate) fn describe(self, image: &MetadataImage) -> DescribedGroup {
         let members = self.members.into_iter().map(|MemberSnapshot { info, epoch, assigned }| {
             let mut topics = assigned.by_topic(|id, numbers| {
                 let name = image.topic_by_id(id).map_or("", |topic| &topic.name);

@@ -511,7 +511,7 @@ impl Groups {
 
     /// Returns whether an empty group's last assignments have expired, or `None` if it has none.
     /// They expire at once if memory is scarce.
-    pub fn have_last_assignments_expired(&self, id: &GroupId, now: Now) -> Option<bool> {
+    pub(crate) fn have_last_assignments_expired(&self, id: &GroupId, now: Now) -> Option<bool> {
         self.last_assignments(id)?;
         let expires_at_ms = self.empty_since_ms(id)? + LAST_ASSIGNMENTS_RETENTION_MS;
         Some(now.time_ms >= expires_at_ms || self.memory.is_scarce())
@@ -520,14 +520,19 @@ impl Groups {
     /// Returns whether a share group has been empty for `retention_ms`, or is empty while memory is
     /// scarce. Until then, a member that was paused for too long can rejoin: to clients,
     /// `GROUP_ID_NOT_FOUND` is fatal.
-    pub fn has_share_group_expired(&self, id: &GroupId, retention_ms: u64, now: Now) -> bool {
+    pub(crate) fn has_share_group_expired(
+        &self,
+        id: &GroupId,
+        retention_ms: u64,
+        now: Now,
+    ) -> bool {
         self.empty_since_ms(id).is_some_and(|since_ms| {
             now.time_ms >= since_ms.saturating_add(retention_ms) || self.memory.is_scarce()
         })
     }
 
     /// Stops counting the lag in the partitions that an empty group was last assigned.
-    pub fn forget_last_assignments(&mut self, id: &GroupId, now: Now) {
+    pub(crate) fn forget_last_assignments(&mut self, id: &GroupId, now: Now) {
         let shard = Shard::for_id(id);
         if let Some(tracked) = self.shards[shard.index()].by_id.get_mut(id) {
             tracked.last_assignments = None;
@@ -551,7 +556,7 @@ impl Groups {
     }
 
     /// Returns whether [`start_job`](Self::start_job) has anything to do.
-    pub fn has_queued_jobs(&self) -> bool {
+    pub(crate) fn has_queued_jobs(&self) -> bool {
         !self.queue.is_empty()
     }
 
@@ -600,7 +605,7 @@ impl Groups {
     }
 
     /// Iterates in id order over the groups whose ids are greater than `after`, or over all.
-    pub fn iter_after(
+    pub(crate) fn iter_after(
         &self,
         after: Option<&str>,
     ) -> impl Iterator<Item = (&GroupId, &AnyGroup)> + use<'_> {
@@ -625,29 +630,29 @@ impl Groups {
     }
 
     /// Returns how often a consumer group with members has begun a new generation or epoch.
-    pub fn rebalance_count(&self) -> u64 {
+    pub(crate) fn rebalance_count(&self) -> u64 {
         self.rebalance_count
     }
 
     /// Returns the number of groups that are rebalancing.
-    pub fn rebalancing_count(&self) -> usize {
+    pub(crate) fn rebalancing_count(&self) -> usize {
         self.shards.iter().map(|groups| groups.rebalancing_groups).sum()
     }
 
     /// Returns whether any group of a shard is rebalancing.
-    pub fn is_rebalancing(&self, shard: Shard) -> bool {
+    pub(crate) fn is_rebalancing(&self, shard: Shard) -> bool {
         self.shards[shard.index()].rebalancing_groups > 0
     }
 
     /// Returns when a group became empty, in milliseconds since the Unix epoch. Returns `None` if
     /// it has members or never had any.
-    pub fn empty_since_ms(&self, id: &GroupId) -> Option<u64> {
+    pub(crate) fn empty_since_ms(&self, id: &GroupId) -> Option<u64> {
         self.tracked(id)?.empty_since_ms
     }
 
     /// Removes a shard's groups and their unsaved changes. The next ticks drop them, which cancels
     /// pending `JoinGroup` and `SyncGroup` responses.
-    pub fn unload_shard(&mut self, shard: Shard) {
+    pub(crate) fn unload_shard(&mut self, shard: Shard) {
         let ShardGroups { by_id, .. } = mem::take(&mut self.shards[shard.index()]);
         if !by_id.is_empty() {
             self.unloaded.push(by_id);

@@ -25,11 +25,11 @@ pub struct MemoryAllotments {
     /// The whole budget.
     pub total_bytes: usize,
     /// Recent records, write buffers and caches.
-    pub storage_bytes: usize,
+    pub(crate) storage_bytes: usize,
     /// Durable state: topics, logs, committed offsets, producers and registers.
     pub state_bytes: usize,
     /// Group members, with their subscriptions and assignments.
-    pub groups_bytes: usize,
+    pub(crate) groups_bytes: usize,
     /// Connections, requests and responses.
     pub clients_bytes: usize,
 }

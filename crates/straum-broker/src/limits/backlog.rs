@@ -19,7 +19,7 @@ const MAX_EXEMPT_BYTES: usize = 4 * 1024;
 
 /// The total size of a user's `Produce` requests that are waiting for the broker's thread.
 #[derive(Debug, Default)]
-pub struct ProduceBacklog {
+pub(crate) struct ProduceBacklog {
     bytes: AtomicUsize,
     /// Held by the first waiting connection, so that connections wait in FIFO order.
     queue_head: Mutex<()>,
@@ -28,21 +28,21 @@ pub struct ProduceBacklog {
 
 /// A guard that counts a request toward the backlog until it is dropped.
 #[derive(Debug)]
-pub struct BacklogGuard {
+pub(crate) struct BacklogGuard {
     backlog: Arc<ProduceBacklog>,
     bytes: usize,
 }
 
 impl ProduceBacklog {
     /// Counts a request of this size.
-    pub fn track_request(self: &Arc<Self>, bytes: usize) -> BacklogGuard {
+    pub(crate) fn track_request(self: &Arc<Self>, bytes: usize) -> BacklogGuard {
         let bytes = if bytes > MAX_EXEMPT_BYTES { bytes } else { 0 };
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         BacklogGuard { backlog: Arc::clone(self), bytes }
     }
 
     /// Waits until a request of this size may be read.
-    pub async fn wait_for_capacity(&self, bytes: usize) {
+    pub(crate) async fn wait_for_capacity(&self, bytes: usize) {
         if bytes <= MAX_EXEMPT_BYTES {
             return;
         }

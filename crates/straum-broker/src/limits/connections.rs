@@ -78,12 +78,12 @@ impl Holders {
 
 /// A fixed number of permits, and the connections that hold them.
 #[derive(Debug)]
-pub struct ConnectionPool {
+pub(crate) struct ConnectionPool {
     permits: Arc<Semaphore>,
     holders: Arc<Mutex<Holders>>,
 }
 
-/// A connection's permit from a [`ConnectionPool`]. Dropping it releases the permit.
+/// A connection's permit from a `ConnectionPool`. Dropping it releases the permit.
 #[derive(Debug)]
 pub struct ConnectionLease {
     holders: Arc<Mutex<Holders>>,
@@ -96,7 +96,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl ConnectionLease {
     /// Releases the permit early. Returns whether it was still held.
-    pub fn release(&self) -> bool {
+    pub(crate) fn release(&self) -> bool {
         lock(&self.holders).remove(self.key).is_some()
     }
 }
@@ -109,19 +109,19 @@ impl Drop for ConnectionLease {
 
 impl ConnectionPool {
     /// Creates a pool for `capacity` connections.
-    pub fn new(capacity: usize) -> Self {
+    pub(crate) fn new(capacity: usize) -> Self {
         Self { permits: Arc::new(Semaphore::new(capacity)), holders: Arc::default() }
     }
 
     /// Returns whether all permits are taken.
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.permits.available_permits() == 0
     }
 
     /// Takes a free permit. Failing that, closes the newest connection of the host with the most,
     /// if that host has at least twice as many as the caller's would have. The margin keeps two
     /// hosts from displacing each other in turn.
-    pub fn try_acquire(&self, connection: &Connection) -> Option<ConnectionLease> {
+    pub(crate) fn try_acquire(&self, connection: &Connection) -> Option<ConnectionLease> {
         let permit = self.take_free().or_else(|| {
             let count = lock(&self.holders).count(connection.host);
             self.evict_newest(2 * (count + 1))
@@ -130,7 +130,7 @@ impl ConnectionPool {
     }
 
     /// Waits for a free permit, in order of arrival.
-    pub async fn acquire(&self, connection: &Connection) -> Option<ConnectionLease> {
+    pub(crate) async fn acquire(&self, connection: &Connection) -> Option<ConnectionLease> {
         let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
         Some(self.insert(connection, permit))
     }
@@ -173,7 +173,7 @@ pub enum ConnectionLimit {
 
 impl ConnectionLimit {
     /// Returns Kafka's name for the limit.
-    pub fn config_name(self) -> &'static str {
+    pub(crate) fn config_name(self) -> &'static str {
         match self {
             Self::Broker => "max.connections",
             Self::Host => "max.connections.per.ip",
@@ -196,7 +196,7 @@ pub struct Connections {
 
 impl Connections {
     /// Creates the limits for up to `max_connections` client connections.
-    pub fn new(max_connections: u32) -> Self {
+    pub(crate) fn new(max_connections: u32) -> Self {
         let admitted = ConnectionPool::new(max_connections as usize);
         Self {
             queued: ConnectionPool {
@@ -229,29 +229,29 @@ impl Connections {
     }
 
     /// Lets a connection wait for its admission, if there is spare capacity.
-    pub fn enqueue(&self, connection: &Connection) -> Option<ConnectionLease> {
+    pub(crate) fn enqueue(&self, connection: &Connection) -> Option<ConnectionLease> {
         self.queued.try_acquire(connection)
     }
 
     /// Lets a rejected connection stay open, in case it comes from a broker. A broker authenticates
     /// within milliseconds, so the oldest connection makes room.
-    pub fn reserve(&self, connection: &Connection) -> Option<ConnectionLease> {
+    pub(crate) fn reserve(&self, connection: &Connection) -> Option<ConnectionLease> {
         let permit = self.reserved.take_free().or_else(|| self.reserved.evict_oldest())?;
         Some(self.reserved.insert(connection, permit))
     }
 
     /// Returns a guard that delays [`wait_until_closed`](Self::wait_until_closed).
-    pub fn track(&self) -> watch::Receiver<()> {
+    pub(crate) fn track(&self) -> watch::Receiver<()> {
         self.open.subscribe()
     }
 
     /// Returns the number of open connections.
-    pub fn open_count(&self) -> usize {
+    pub(crate) fn open_count(&self) -> usize {
         self.open.receiver_count()
     }
 
     /// Resolves when no connection is open.
-    pub async fn wait_until_closed(&self) {
+    pub(crate) async fn wait_until_closed(&self) {
         self.open.closed().await;
     }
 }

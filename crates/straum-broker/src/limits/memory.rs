@@ -93,7 +93,7 @@ const SPARED_CONNECTIONS: usize = 64;
 /// The reason why a request cannot have more memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReserveError {
-    /// It needs more than [`MemoryBudget::max_request_bytes`].
+    /// It needs more than `MemoryBudget::max_request_bytes`.
     #[error(
         "the request needs more than {0} bytes of memory: send smaller requests, or raise the broker's --memory"
     )]
@@ -123,7 +123,7 @@ impl PinnedMemory {
     }
 
     /// Returns the total of the live guards, in bytes.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.0.load(Ordering::Relaxed)
     }
 }
@@ -148,11 +148,11 @@ pub struct MemoryUsage {
     /// The reserved memory, in bytes.
     pub used_bytes: usize,
     /// The number of requests that wait for memory.
-    pub waiting_requests: usize,
+    pub(crate) waiting_requests: usize,
     /// The number of connections that have been evicted.
     pub evictions: u64,
     /// The allocated memory of the whole process, in bytes, or 0 if it is not measured.
-    pub heap_bytes: usize,
+    pub(crate) heap_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -225,7 +225,7 @@ struct Signals {
 
 /// What a connection waits for while it holds memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BlockedOn {
+pub(crate) enum BlockedOn {
     /// The client, to send the rest of a request or to read a response.
     Transfer,
     /// Records, for as long as the client asked. See [`Account::interrupted`].
@@ -303,7 +303,7 @@ struct QueueHead {
 
 impl MemoryBudget {
     /// Creates a budget of `capacity_bytes`.
-    pub fn new(capacity_bytes: usize, pinned: PinnedMemory) -> Arc<Self> {
+    pub(crate) fn new(capacity_bytes: usize, pinned: PinnedMemory) -> Arc<Self> {
         let ledger = Ledger {
             capacity_bytes,
             used_bytes: 0,
@@ -387,7 +387,7 @@ impl MemoryBudget {
     }
 
     /// Returns the most memory that one request can reserve, in bytes.
-    pub fn max_request_bytes(&self) -> usize {
+    pub(crate) fn max_request_bytes(&self) -> usize {
         self.capacity_bytes / 2
     }
 
@@ -406,7 +406,7 @@ impl MemoryBudget {
     }
 
     /// Like [`check_may_wait`](Self::check_may_wait), with twice the limit.
-    pub fn may_wait_with_priority(&self) -> bool {
+    pub(crate) fn may_wait_with_priority(&self) -> bool {
         self.pinned.bytes() <= self.capacity_bytes / 2
     }
 
@@ -860,12 +860,12 @@ pub struct Account {
     signals: Arc<Signals>,
     /// Concurrent parts of a request hold this to wait for memory while they keep some. Eviction
     /// spares a waiter's own connection, so they would otherwise wait for each other.
-    pub growth_turns: tokio::sync::Mutex<()>,
+    pub(crate) growth_turns: tokio::sync::Mutex<()>,
 }
 
 impl Account {
     /// Moves the account to another client, as after authentication.
-    pub fn set_client(&self, client: String) {
+    pub(crate) fn set_client(&self, client: String) {
         let mut ledger = self.budget.lock();
         let ConnectionEntry { client: previous, idle_bytes, bytes, .. } =
             ledger.connections[self.id];
@@ -875,22 +875,22 @@ impl Account {
     }
 
     /// Resolves when the connection must be closed, because others need its memory.
-    pub async fn evicted(&self) {
+    pub(crate) async fn evicted(&self) {
         self.signals.evicted.notified().await;
     }
 
     /// Records that the connection has been closed because another one needs its slot.
-    pub fn mark_evicted(&self) {
+    pub(crate) fn mark_evicted(&self) {
         self.budget.lock().connections[self.id].is_evicted = true;
     }
 
     /// Returns whether the connection has had to give up its memory or its slot.
-    pub fn is_evicted(&self) -> bool {
+    pub(crate) fn is_evicted(&self) -> bool {
         self.budget.lock().connections[self.id].is_evicted
     }
 
     /// Resolves when a long poll must end early, because others need its memory.
-    pub async fn interrupted(&self) {
+    pub(crate) async fn interrupted(&self) {
         self.signals.interrupted.notified().await;
     }
 
@@ -905,7 +905,7 @@ impl Account {
     }
 
     /// Reserves memory for optional work, unless memory is scarce.
-    pub fn try_reserve_spare(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
+    pub(crate) fn try_reserve_spare(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
         let reservation = self.empty_reservation();
         (bytes <= reservation.fair_share_bytes() && reservation.try_grow(bytes))
             .then_some(reservation)
@@ -915,7 +915,10 @@ impl Account {
     ///
     /// # Errors
     /// Fails if no request may have that much.
-    pub async fn reserve(self: &Arc<Self>, bytes: usize) -> Result<Reservation, ReserveError> {
+    pub(crate) async fn reserve(
+        self: &Arc<Self>,
+        bytes: usize,
+    ) -> Result<Reservation, ReserveError> {
         let reservation = self.empty_reservation();
         reservation.acquire(Purpose::Receive, bytes).await?;
         Ok(reservation)
@@ -923,7 +926,7 @@ impl Account {
 
     /// Declares that the connection's memory stays in use for a time that the broker cannot bound.
     /// The connection can be evicted until the guard is dropped.
-    pub fn blocked(&self, on: BlockedOn) -> Blocked<'_> {
+    pub(crate) fn blocked(&self, on: BlockedOn) -> Blocked<'_> {
         let now = Instant::now();
         let entry = BlockedEntry { on, since: now, progress_at: now };
         let mut ledger = self.budget.lock();
@@ -954,7 +957,7 @@ impl Drop for Account {
 
 /// The guard of [`Account::blocked`].
 #[derive(Debug)]
-pub struct Blocked<'a> {
+pub(crate) struct Blocked<'a> {
     account: &'a Account,
     id: usize,
     transferred_bytes: usize,
@@ -963,7 +966,7 @@ pub struct Blocked<'a> {
 
 impl Blocked<'_> {
     /// Records that the client has sent or read more bytes.
-    pub fn record_progress(&mut self, bytes: usize) {
+    pub(crate) fn record_progress(&mut self, bytes: usize) {
         self.transferred_bytes += bytes;
         if self.transferred_bytes >= PROGRESS_BYTES {
             self.transferred_bytes = 0;
@@ -994,23 +997,23 @@ pub struct Reservation {
 
 impl Reservation {
     /// Returns the account of the request's connection.
-    pub fn account(&self) -> &Arc<Account> {
+    pub(crate) fn account(&self) -> &Arc<Account> {
         &self.account
     }
 
     /// Returns the reserved memory, in bytes.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the most by which this reservation can ever grow, in bytes.
-    pub fn max_growth_bytes(&self) -> usize {
+    pub(crate) fn max_growth_bytes(&self) -> usize {
         self.account.budget.max_request_bytes().saturating_sub(self.bytes())
     }
 
     /// Returns how much a request should take if any amount will do, in bytes. It approaches zero
     /// as memory becomes scarce, and does so first for the heaviest client.
-    pub fn fair_share_bytes(&self) -> usize {
+    pub(crate) fn fair_share_bytes(&self) -> usize {
         let ledger = self.account.budget.lock();
         let headroom_bytes = ledger.weights(self.account.id).0.min(ledger.capacity_bytes / 16 * 5);
         let spare_bytes = ledger.free_bytes(self.account.id).saturating_sub(headroom_bytes);
@@ -1021,7 +1024,7 @@ impl Reservation {
     ///
     /// # Errors
     /// Fails if no request may have that much, or if it cannot wait for it.
-    pub async fn grow(&self, bytes: usize) -> Result<(), ReserveError> {
+    pub(crate) async fn grow(&self, bytes: usize) -> Result<(), ReserveError> {
         self.acquire(Purpose::Continue, bytes).await
     }
 
@@ -1030,7 +1033,7 @@ impl Reservation {
     ///
     /// # Errors
     /// The same as [`grow`](Self::grow).
-    pub async fn grow_to_decode(&self, bytes: usize) -> Result<(), ReserveError> {
+    pub(crate) async fn grow_to_decode(&self, bytes: usize) -> Result<(), ReserveError> {
         let is_behind = bytes > SMALL_BYTES / 4
             && self.account.budget.lock().weights(self.account.id).1 > self.bytes() + SMALL_BYTES;
         let total_bytes = self.bytes() + bytes;
@@ -1044,7 +1047,7 @@ impl Reservation {
     }
 
     /// Reserves `bytes` more if that is possible at once.
-    pub fn try_grow(&self, bytes: usize) -> bool {
+    pub(crate) fn try_grow(&self, bytes: usize) -> bool {
         self.try_acquire(Purpose::Continue, bytes)
     }
 
@@ -1056,7 +1059,7 @@ impl Reservation {
     }
 
     /// Releases `bytes`. Unlike [`resize`](Self::resize), several threads may do so at once.
-    pub fn shrink(&self, bytes: usize) {
+    pub(crate) fn shrink(&self, bytes: usize) {
         let min_bytes = self.min_bytes.load(Ordering::Relaxed);
         let shrunk = |held: usize| held.saturating_sub(bytes).max(min_bytes);
         let previous = self.bytes.update(Ordering::Relaxed, Ordering::Relaxed, shrunk);
@@ -1075,7 +1078,7 @@ impl Reservation {
     }
 
     /// Keeps [`resize`](Self::resize) from releasing what is reserved now.
-    pub fn keep_until_dropped(&self) {
+    pub(crate) fn keep_until_dropped(&self) {
         self.min_bytes.store(self.bytes(), Ordering::Relaxed);
     }
 
@@ -1149,28 +1152,28 @@ impl Drop for Reservation {
 /// Memory that a client keeps between its requests, such as a fetch session. It is released on
 /// drop. Unlike that of a request, it is never blamed for a full heap, because waiting frees none.
 #[derive(Debug)]
-pub struct SessionMemory(Reservation);
+pub(crate) struct SessionMemory(Reservation);
 
 impl SessionMemory {
     /// Takes over a reservation.
-    pub fn new(reservation: Reservation) -> Self {
+    pub(crate) fn new(reservation: Reservation) -> Self {
         let memory = Self(reservation);
         memory.record_resize(0, memory.bytes());
         memory
     }
 
     /// Returns the account that is charged.
-    pub fn account(&self) -> &Arc<Account> {
+    pub(crate) fn account(&self) -> &Arc<Account> {
         &self.0.account
     }
 
     /// Returns the reserved memory, in bytes.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.0.bytes()
     }
 
     /// Like [`Reservation::resize`]. Calls must not overlap.
-    pub fn resize(&self, bytes: usize) {
+    pub(crate) fn resize(&self, bytes: usize) {
         self.record_resize(self.bytes(), bytes);
         self.0.resize(bytes);
     }

@@ -13,7 +13,7 @@ const PROBES: u64 = 8;
 /// A value for each user. Slots are never released, so once there have been hundreds of users,
 /// later ones may share a value with another.
 #[derive(Debug)]
-pub struct PerUser<T>(Vec<Slot<T>>);
+pub(crate) struct PerUser<T>(Vec<Slot<T>>);
 
 #[derive(Debug)]
 struct Slot<T> {
@@ -23,7 +23,7 @@ struct Slot<T> {
 
 impl<T> PerUser<T> {
     /// Creates all values with `create`.
-    pub fn new(create: impl Fn() -> T) -> Self {
+    pub(crate) fn new(create: impl Fn() -> T) -> Self {
         Self(
             (0..SLOTS)
                 .map(|_| Slot { owner: OnceLock::new(), value: Arc::new(create()) })
@@ -32,7 +32,7 @@ impl<T> PerUser<T> {
     }
 
     /// Returns the value of the user with this hash.
-    pub fn get(&self, hash: u64) -> &Arc<T> {
+    pub(crate) fn get(&self, hash: u64) -> &Arc<T> {
         let slot = |offset| &self.0[(hash.wrapping_add(offset) % SLOTS) as usize];
         let own = (0..PROBES).map(slot).find(|slot| *slot.owner.get_or_init(|| hash) == hash);
         &own.unwrap_or_else(|| slot(0)).value
@@ -68,7 +68,7 @@ impl FairLock {
     }
 
     /// Returns whether the user with this hash holds the lock or is waiting for it.
-    pub fn is_wanted_by(&self, hash: u64) -> bool {
+    pub(crate) fn is_wanted_by(&self, hash: u64) -> bool {
         self.users.get(hash).try_lock().is_err()
     }
 }

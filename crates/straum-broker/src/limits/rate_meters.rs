@@ -20,13 +20,13 @@ const MAX_QUEUE_TIME: Duration = Duration::from_secs(2);
 
 /// The identity and the limit of a meter.
 #[derive(Clone, Copy, Debug)]
-pub struct RateLimit {
+pub(crate) struct RateLimit {
     /// The meter's key, from [`RateMeters::key`].
-    pub key: u64,
+    pub(crate) key: u64,
     /// The sustained rate, in units per second. Greater than 0.
-    pub rate: f64,
+    pub(crate) rate: f64,
     /// How many seconds' worth of unused rate can be spent at once.
-    pub burst: Duration,
+    pub(crate) burst: Duration,
 }
 
 impl RateLimit {
@@ -62,19 +62,19 @@ impl Meter {
 
 /// The meters of one broker.
 #[derive(Debug, Default)]
-pub struct RateMeters {
+pub(crate) struct RateMeters {
     hasher: RandomState,
     meters: Mutex<HashMap<u64, Meter>>,
 }
 
 impl RateMeters {
     /// Returns the key of the meter with this name. Clients cannot predict collisions.
-    pub fn key(&self, name: impl Hash) -> u64 {
+    pub(crate) fn key(&self, name: impl Hash) -> u64 {
         self.hasher.hash_one(name)
     }
 
     /// Charges `units` unconditionally, and returns the resulting throttle time.
-    pub fn charge(&self, limit: RateLimit, units: u64) -> Duration {
+    pub(crate) fn charge(&self, limit: RateLimit, units: u64) -> Duration {
         self.with_meter(limit, |meter, now| {
             meter.charge(limit, units, now);
             meter.debt(limit, now)
@@ -85,7 +85,7 @@ impl RateMeters {
     ///
     /// # Errors
     /// Returns the time until the debt is paid.
-    pub fn try_charge(&self, limit: RateLimit, units: u64) -> Result<(), Duration> {
+    pub(crate) fn try_charge(&self, limit: RateLimit, units: u64) -> Result<(), Duration> {
         self.with_meter(limit, |meter, now| match meter.debt(limit, now) {
             Duration::ZERO => {
                 meter.charge(limit, units, now);
@@ -100,7 +100,7 @@ impl RateMeters {
     ///
     /// # Errors
     /// Returns the time until the caller's turn.
-    pub fn try_charge_in_turn(&self, limit: RateLimit, units: u64) -> Result<(), Duration> {
+    pub(crate) fn try_charge_in_turn(&self, limit: RateLimit, units: u64) -> Result<(), Duration> {
         self.with_meter(limit, |meter, now| {
             let debt = meter.debt(limit, now);
             if debt.is_zero() {
@@ -117,12 +117,12 @@ impl RateMeters {
     }
 
     /// Returns whether a turn that was given to a rejected client has yet to end.
-    pub fn has_queue(&self, limit: RateLimit) -> bool {
+    pub(crate) fn has_queue(&self, limit: RateLimit) -> bool {
         self.with_meter(limit, |meter, now| meter.next_turn > now)
     }
 
     /// Replaces a charge of `estimated` units by one of `actual` units.
-    pub fn correct(&self, limit: RateLimit, estimated: u64, actual: u64) {
+    pub(crate) fn correct(&self, limit: RateLimit, estimated: u64, actual: u64) {
         self.with_meter(limit, |meter, now| {
             let refund = limit.cost(estimated).saturating_sub(limit.cost(actual));
             meter.full_at = meter.full_at.checked_sub(refund).unwrap_or(now);
@@ -154,14 +154,14 @@ fn evict_fuller_half(meters: &mut HashMap<u64, Meter>) {
 
 /// The time until which a throttled connection is not read from (KIP-219).
 #[derive(Debug, Default)]
-pub struct Mute {
+pub(crate) struct Mute {
     /// Unset until the first throttle, so that other connections take no lock and read no clock.
     until: OnceLock<Mutex<Instant>>,
 }
 
 impl Mute {
     /// Mutes the connection for at least `duration` from now.
-    pub fn extend(&self, duration: Duration) {
+    pub(crate) fn extend(&self, duration: Duration) {
         let end = Instant::now() + duration;
         let until = self.until.get_or_init(|| Mutex::new(end));
         let mut until = until.lock().unwrap_or_else(PoisonError::into_inner);
@@ -169,13 +169,13 @@ impl Mute {
     }
 
     /// Returns when the connection is unmuted, or `None` if it is not muted.
-    pub fn until(&self) -> Option<Instant> {
+    pub(crate) fn until(&self) -> Option<Instant> {
         let until = *self.until.get()?.lock().unwrap_or_else(PoisonError::into_inner);
         (until > Instant::now()).then_some(until)
     }
 
     /// Resolves when the connection is not muted.
-    pub async fn wait(&self) {
+    pub(crate) async fn wait(&self) {
         while let Some(until) = self.until() {
             sleep_until(until).await;
         }

@@ -41,7 +41,7 @@ impl Default for Turns {
 
 impl Turns {
     /// Runs `future` for the user whose hash `user` returns before each poll.
-    pub fn run<T>(
+    pub(crate) fn run<T>(
         &self,
         user: impl Fn() -> u64,
         mut future: Pin<&mut impl Future<Output = T>>,

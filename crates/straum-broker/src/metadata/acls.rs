@@ -49,7 +49,7 @@ impl<'a> Resource<'a> {
     }
 
     /// Returns the error code for an authorization failure on this resource.
-    pub fn authorization_error(self) -> ResponseError {
+    pub(crate) fn authorization_error(self) -> ResponseError {
         match self {
             Self::Topic(_) => ResponseError::TopicAuthorizationFailed,
             Self::Group(_) => ResponseError::GroupAuthorizationFailed,
@@ -226,7 +226,7 @@ impl Acls {
     }
 
     /// Returns the number of bindings.
-    pub fn binding_count(&self) -> usize {
+    pub(crate) fn binding_count(&self) -> usize {
         self.bindings.size()
     }
 
@@ -242,7 +242,7 @@ impl Acls {
     }
 
     /// Returns whether permissions can depend on a client's host. Reads all bindings.
-    pub fn has_host_bindings(&self) -> bool {
+    pub(crate) fn has_host_bindings(&self) -> bool {
         self.bindings.keys().any(|binding| binding.entry.host != WILDCARD)
     }
 
@@ -296,7 +296,7 @@ impl Acls {
 
     /// Returns whether an operation is authorized on at least one possible topic (KIP-679). May
     /// read all bindings.
-    pub fn is_authorized_on_any_topic(
+    pub(crate) fn is_authorized_on_any_topic(
         &self,
         user: ClientIdentity<'_>,
         operation: Operation,
@@ -334,14 +334,18 @@ impl Acls {
     }
 
     /// Returns the authorized operations on a resource, as a bit set.
-    pub fn authorized_operations(&self, user: ClientIdentity<'_>, resource: Resource<'_>) -> i32 {
+    pub(crate) fn authorized_operations(
+        &self,
+        user: ClientIdentity<'_>,
+        resource: Resource<'_>,
+    ) -> i32 {
         let supported = resource.supported_operations().iter();
         let allowed = supported.filter(|operation| self.is_authorized(user, **operation, resource));
         allowed.fold(0, |bits, operation| bits | 1 << *operation as i32)
     }
 
     /// Returns the bindings that match a filter, in order, each with the version of its register.
-    pub fn matching_bindings<'a>(
+    pub(crate) fn matching_bindings<'a>(
         &'a self,
         filter: &'a AclBindingFilter,
     ) -> impl Iterator<Item = (&'a AclBinding, RegisterVersion)> {

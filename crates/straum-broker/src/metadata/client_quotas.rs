@@ -10,7 +10,7 @@ use straum_engine::{RegisterVersion, WriteBatch};
 use crate::metadata::registers::{QUOTA_PREFIX, QUOTAS_VERSION, set_register, to_json};
 
 /// The maximum total [size](QuotaEntity::size_bytes) of all entities, in bytes.
-pub const MAX_QUOTAS_BYTES: usize = 3 * 1024 * 1024;
+pub(crate) const MAX_QUOTAS_BYTES: usize = 3 * 1024 * 1024;
 
 /// The size of an entity without its register name, in bytes.
 const ENTITY_BYTES: usize = 200;
@@ -29,11 +29,11 @@ pub enum QuotaKind {
 
 impl QuotaKind {
     /// All kinds.
-    pub const ALL: [Self; 3] =
+    pub(crate) const ALL: [Self; 3] =
         [Self::ProducerByteRate, Self::ConsumerByteRate, Self::ControllerMutationRate];
 
     /// Returns Kafka's configuration key.
-    pub fn key(self) -> &'static str {
+    pub(crate) fn key(self) -> &'static str {
         match self {
             Self::ProducerByteRate => "producer_byte_rate",
             Self::ConsumerByteRate => "consumer_byte_rate",
@@ -48,7 +48,7 @@ pub type QuotaRates = BTreeMap<QuotaKind, f64>;
 /// The user or the client id of an entity.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum EntityName<'a> {
+pub(crate) enum EntityName<'a> {
     /// Every name that has no quota of its own. Each name is metered separately.
     Default,
     /// One name.
@@ -60,32 +60,32 @@ pub enum EntityName<'a> {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct QuotaEntity<'a> {
     /// The principal's name, without `User:`.
-    pub user: Option<EntityName<'a>>,
+    pub(crate) user: Option<EntityName<'a>>,
     /// The `client.id`.
-    pub client_id: Option<EntityName<'a>>,
+    pub(crate) client_id: Option<EntityName<'a>>,
 }
 
 impl QuotaEntity<'_> {
     /// Returns the name of the entity's register.
-    pub fn register_name(&self) -> String {
+    pub(crate) fn register_name(&self) -> String {
         format!("{QUOTA_PREFIX}{}", to_json(self))
     }
 
     /// Returns the size that counts toward [`MAX_QUOTAS_BYTES`]: the register name and a constant.
-    pub fn size_bytes(&self) -> usize {
+    pub(crate) fn size_bytes(&self) -> usize {
         self.register_name().len() + ENTITY_BYTES
     }
 }
 
 /// The quota that applies to a client.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct ResolvedQuota<'a> {
+pub(crate) struct ResolvedQuota<'a> {
     /// The rate, in bytes or partitions per second.
-    pub rate: f64,
+    pub(crate) rate: f64,
     /// The client's user, unless all users are metered together.
-    pub user: Option<&'a str>,
+    pub(crate) user: Option<&'a str>,
     /// The client's id, unless all client ids are metered together.
-    pub client_id: Option<&'a str>,
+    pub(crate) client_id: Option<&'a str>,
 }
 
 /// All client quotas.
@@ -113,7 +113,7 @@ impl ClientQuotas {
     }
 
     /// Replaces an entity's rates. Without rates, the entity is removed.
-    pub fn set(&mut self, entity: QuotaEntity<'static>, rates: QuotaRates) {
+    pub(crate) fn set(&mut self, entity: QuotaEntity<'static>, rates: QuotaRates) {
         let size_bytes = entity.size_bytes();
         if self.entities.remove_mut(&entity) {
             self.size_bytes -= size_bytes;
@@ -130,12 +130,12 @@ impl ClientQuotas {
     }
 
     /// Returns whether one more entity fits within [`MAX_QUOTAS_BYTES`].
-    pub fn has_capacity_for(&self, entity: &QuotaEntity<'_>) -> bool {
+    pub(crate) fn has_capacity_for(&self, entity: &QuotaEntity<'_>) -> bool {
         self.size_bytes + entity.size_bytes() <= MAX_QUOTAS_BYTES
     }
 
     /// Returns the rates that are set for exactly this entity.
-    pub fn rates<'a>(&'a self, entity: &QuotaEntity<'a>) -> Option<&'a QuotaRates> {
+    pub(crate) fn rates<'a>(&'a self, entity: &QuotaEntity<'a>) -> Option<&'a QuotaRates> {
         let entities: &RedBlackTreeMapSync<QuotaEntity<'a>, _> = &self.entities;
         entities.get(entity)
     }
@@ -147,7 +147,7 @@ impl ClientQuotas {
 
     /// Returns the most specific quota of a kind for a client. The user decides before the client
     /// id, and for each, a name precedes the default, which precedes absence.
-    pub fn resolve<'a>(
+    pub(crate) fn resolve<'a>(
         &self,
         kind: QuotaKind,
         user: &'a str,
@@ -169,7 +169,7 @@ impl ClientQuotas {
 
     /// Starts a write batch that changes quotas. It applies only if no other has been applied since
     /// this image, so concurrent changes cannot exceed the size limit together.
-    pub fn start_change(&self) -> WriteBatch {
+    pub(crate) fn start_change(&self) -> WriteBatch {
         let mut batch = WriteBatch::default();
         batch.require_version(QUOTAS_VERSION, self.version);
         batch.push(&set_register(QUOTAS_VERSION, b""));

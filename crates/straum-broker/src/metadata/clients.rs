@@ -38,18 +38,18 @@ pub struct Client {
 
 impl Client {
     /// Returns the name under which the client's memory is accounted.
-    pub fn account_name(&self) -> String {
+    pub(crate) fn account_name(&self) -> String {
         format!("{}{}", &*self.principal, &*self.host)
     }
 
     /// Returns a hash of the client's principal, or of its host if it is anonymous.
-    pub fn user_hash(&self) -> u64 {
+    pub(crate) fn user_hash(&self) -> u64 {
         HASHER.hash_one(if self.principal == ANONYMOUS { &self.host } else { &self.principal })
     }
 
     /// Returns the [`sender`](straum_engine::WriteBatch::sender) of this client's writes: its
     /// [`user_hash`](Self::user_hash), without and with the client id.
-    pub fn sender(&self, client_id: &str) -> [u64; 2] {
+    pub(crate) fn sender(&self, client_id: &str) -> [u64; 2] {
         let user = self.user_hash();
         [user, HASHER.hash_one((user, client_id))]
     }

@@ -7,7 +7,7 @@ use crate::metadata::registers::CLUSTER_NAME;
 
 /// The broker config that names or renames an existing cluster. It is not stored with the other
 /// configs, so that replacing all of them keeps the name.
-pub const CLUSTER_NAME_CONFIG: &str = "cluster.name";
+pub(crate) const CLUSTER_NAME_CONFIG: &str = "cluster.name";
 
 /// The maximum length of a cluster name, in bytes.
 const MAX_NAME_BYTES: usize = 249;
@@ -63,7 +63,7 @@ pub fn parse(name: &str) -> Result<String, InvalidClusterName> {
 ///
 /// # Errors
 /// Fails unless both have the same name, or neither has one.
-pub fn check(engine: &Engine, expected: Option<&str>) -> Result<(), ClusterNameMismatch> {
+pub(crate) fn check(engine: &Engine, expected: Option<&str>) -> Result<(), ClusterNameMismatch> {
     let stored = engine.register(CLUSTER_NAME).map(|(_, name)| String::from_utf8_lossy(name));
     match (stored.map(String::from), expected.map(String::from)) {
         (Some(cluster), Some(broker)) if cluster != broker => {

@@ -31,7 +31,7 @@ impl SupportedVersions {
     ///
     /// # Errors
     /// Fails if the cluster version is unreadable or outside the range.
-    pub fn check(self, engine: &Engine) -> Result<(), UnreadableRegister> {
+    pub(crate) fn check(self, engine: &Engine) -> Result<(), UnreadableRegister> {
         let Self { min, max } = self;
         let Some(ClusterVersion { level, .. }) = ClusterVersion::load(engine)? else {
             return Ok(());
@@ -54,20 +54,20 @@ impl SupportedVersions {
 
 /// The highest cluster version that a broker supports. Limits sort by that version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct VersionLimit {
+pub(crate) struct VersionLimit {
     /// The version.
-    pub max_level: u16,
+    pub(crate) max_level: u16,
     /// The broker's node id.
-    pub node_id: i32,
+    pub(crate) node_id: i32,
 }
 
 /// The stored cluster version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClusterVersion {
     /// The version, from 1. It is 0 until the cluster has been created.
-    pub level: u16,
+    pub(crate) level: u16,
     /// The version of its register.
-    pub epoch: RegisterVersion,
+    pub(crate) epoch: RegisterVersion,
 }
 
 impl ClusterVersion {

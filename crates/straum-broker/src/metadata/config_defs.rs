@@ -88,12 +88,12 @@ pub(super) const DISKLESS_ENABLE: &str = "diskless.enable";
 pub const CLEANER_ENABLE: &str = "log.cleaner.enable";
 
 /// The maximum number of members of a group. A request may visit all of them.
-pub const MAX_GROUP_MEMBERS: u16 = 2_000;
+pub(crate) const MAX_GROUP_MEMBERS: u16 = 2_000;
 
 impl ConfigDef {
     /// Returns whether the config is reported only if it is set, because Apache Kafka lacks it or
     /// hides it. Tools copy the reported configs to other clusters.
-    pub fn is_hidden(&self) -> bool {
+    pub(crate) fn is_hidden(&self) -> bool {
         const HIDDEN: [&str; 8] = [
             DISKLESS_ENABLE,
             "consumer.assignor.offload.enable",
@@ -119,7 +119,7 @@ impl ConfigDef {
 
 impl ValidValues {
     /// Returns Kafka's code for the config type.
-    pub fn config_type(&self) -> i8 {
+    pub(crate) fn config_type(&self) -> i8 {
         match self {
             Bool | False => 1,
             OneOf(_) | HostCounts | Text | ResetStrategy | DeadLetterTopic => 2,
@@ -265,7 +265,7 @@ pub(super) fn parse_host_count(item: &str) -> Option<(IpAddr, u32)> {
 }
 
 /// Splits a comma-separated list into trimmed items.
-pub fn split_list(list: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn split_list(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim)
 }
 

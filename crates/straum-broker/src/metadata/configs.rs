@@ -20,7 +20,7 @@ pub type ConfigMap = BTreeMap<String, String>;
 
 /// The source of a config's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ConfigSource {
+pub(crate) enum ConfigSource {
     /// A topic override.
     Topic,
     /// A group override.
@@ -112,7 +112,7 @@ pub struct IgnoredOption {
 
 impl BrokerConfigs {
     /// Returns the effective value of a config, and its source.
-    pub fn value(&self, def: &ConfigDef) -> (Cow<'_, str>, ConfigSource) {
+    pub(crate) fn value(&self, def: &ConfigDef) -> (Cow<'_, str>, ConfigSource) {
         let dynamic =
             look_up(&self.dynamic_configs, def).map(|value| (value, ConfigSource::DynamicBroker));
         let explicit =
@@ -127,12 +127,12 @@ impl BrokerConfigs {
     }
 
     /// Returns the static value of a config, which applies unless a dynamic value overrides it.
-    pub fn static_value(&self, def: &ConfigDef) -> Option<Cow<'_, str>> {
+    pub(crate) fn static_value(&self, def: &ConfigDef) -> Option<Cow<'_, str>> {
         look_up(&self.static_configs, def)
     }
 
     /// Returns the static configs, overridden by a broker's `options`.
-    pub fn static_configs_with(&self, options: &ConfigMap) -> ConfigMap {
+    pub(crate) fn static_configs_with(&self, options: &ConfigMap) -> ConfigMap {
         let mut configs = self.static_configs.clone();
         // An option in one unit replaces the stored retention time in every unit.
         if options.keys().any(|name| is_retention_time(name)) {
@@ -172,7 +172,7 @@ impl BrokerConfigs {
     }
 
     /// Returns whether topics are auto-created (`auto.create.topics.enable`).
-    pub fn auto_creates_topics(&self) -> bool {
+    pub(crate) fn auto_creates_topics(&self) -> bool {
         self.value_by_name("auto.create.topics.enable").trim().eq_ignore_ascii_case("true")
     }
 
@@ -194,7 +194,7 @@ impl BrokerConfigs {
 
     /// Returns the I/O rate limit of compaction, in bytes per second, or `None` if compaction is
     /// disabled.
-    pub fn compaction_rate_limit(&self) -> Option<f64> {
+    pub(crate) fn compaction_rate_limit(&self) -> Option<f64> {
         let is_enabled = self.value_by_name(CLEANER_ENABLE).trim().eq_ignore_ascii_case("true");
         if !is_enabled {
             return None;
@@ -203,7 +203,7 @@ impl BrokerConfigs {
     }
 
     /// Returns the maximum number of connections from an IP address in canonical form.
-    pub fn max_connections_from(&self, host: IpAddr) -> usize {
+    pub(crate) fn max_connections_from(&self, host: IpAddr) -> usize {
         let overrides = self.value_by_name("max.connections.per.ip.overrides");
         let mut limits = split_list(&overrides).filter_map(parse_host_count);
         let count = match limits.find(|(address, _)| *address == host) {
@@ -219,12 +219,12 @@ impl BrokerConfigs {
     }
 
     /// Returns the default replication factor of a new topic, or `None` if it is not set.
-    pub fn default_replication_factor(&self) -> Option<u16> {
+    pub(crate) fn default_replication_factor(&self) -> Option<u16> {
         self.parse_if_set("default.replication.factor")
     }
 
     /// Returns the maximum size of the records in a `Fetch` response, in bytes, if it is set.
-    pub fn fetch_max_bytes(&self) -> Option<i32> {
+    pub(crate) fn fetch_max_bytes(&self) -> Option<i32> {
         self.parse_if_set("fetch.max.bytes")
     }
 
@@ -234,22 +234,22 @@ impl BrokerConfigs {
 
     /// Returns how long committed offsets are retained after their group becomes empty, in
     /// milliseconds.
-    pub fn offsets_retention_ms(&self) -> u64 {
+    pub(crate) fn offsets_retention_ms(&self) -> u64 {
         self.parse_u64("offsets.retention.minutes").saturating_mul(60_000)
     }
 
     /// Returns how long an idle producer's sequence numbers are retained, in milliseconds.
-    pub fn producer_id_expiration_ms(&self) -> u64 {
+    pub(crate) fn producer_id_expiration_ms(&self) -> u64 {
         self.parse_u64("producer.id.expiration.ms")
     }
 
     /// Returns how long an idle transactional id is retained, in milliseconds.
-    pub fn transactional_id_expiration_ms(&self) -> u64 {
+    pub(crate) fn transactional_id_expiration_ms(&self) -> u64 {
         self.parse_u64("transactional.id.expiration.ms")
     }
 
     /// Returns the maximum transaction timeout that a producer may request, in milliseconds.
-    pub fn max_transaction_timeout_ms(&self) -> u32 {
+    pub(crate) fn max_transaction_timeout_ms(&self) -> u32 {
         u32::try_from(self.parse_u64("transaction.max.timeout.ms")).unwrap_or(u32::MAX)
     }
 }
@@ -418,7 +418,11 @@ impl BrokerConfigs {
     ///
     /// # Errors
     /// Fails if the name or the value is invalid. The configs are then unchanged.
-    pub fn alter(&mut self, name: &str, change: ConfigChange<'_>) -> Result<(), ConfigError> {
+    pub(crate) fn alter(
+        &mut self,
+        name: &str,
+        change: ConfigChange<'_>,
+    ) -> Result<(), ConfigError> {
         let Some(def) = find_writable_def(name, change, |def| def.broker)? else { return Ok(()) };
         let value = self.text(def).into_owned();
         apply_change(&mut self.dynamic_configs, def, name, &value, change)
@@ -436,19 +440,19 @@ pub struct TopicConfigs {
 
 /// A topic's compaction configs.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct CompactionConfigs {
+pub(crate) struct CompactionConfigs {
     /// The dirty ratio above which a partition is compacted, from 0 to 1.
-    pub min_dirty_ratio: f64,
+    pub(crate) min_dirty_ratio: f64,
     /// The minimum age of a record before it is compacted, in milliseconds.
-    pub min_lag_ms: u64,
+    pub(crate) min_lag_ms: u64,
     /// The maximum time until new records are compacted, in milliseconds.
-    pub max_lag_ms: u64,
+    pub(crate) max_lag_ms: u64,
     /// How long a dirty range of less than 1 MiB waits to be compacted, in milliseconds.
-    pub segment_ms: u64,
+    pub(crate) segment_ms: u64,
     /// How long tombstones are retained, in milliseconds.
-    pub delete_retention_ms: u64,
+    pub(crate) delete_retention_ms: u64,
     /// The maximum age of a record, in milliseconds, if the topic has a retention time too.
-    pub retention_ms: Option<u64>,
+    pub(crate) retention_ms: Option<u64>,
 }
 
 /// The topic configs used on the hot path, parsed once per change.
@@ -521,7 +525,7 @@ fn effective_value<'a>(
 
 impl TopicConfigs {
     /// Creates the configs of a topic with these overrides.
-    pub fn new(overrides: impl Into<Arc<ConfigMap>>, broker: Arc<BrokerConfigs>) -> Self {
+    pub(crate) fn new(overrides: impl Into<Arc<ConfigMap>>, broker: Arc<BrokerConfigs>) -> Self {
         let overrides = overrides.into();
         let parsed = ParsedTopicConfigs::parse(&overrides, &broker);
         Self { overrides, broker, parsed }
@@ -529,7 +533,7 @@ impl TopicConfigs {
 
     /// Returns the same overrides with different broker defaults.
     #[must_use]
-    pub fn with_broker_defaults(self, broker: &Arc<BrokerConfigs>) -> Self {
+    pub(crate) fn with_broker_defaults(self, broker: &Arc<BrokerConfigs>) -> Self {
         if Arc::ptr_eq(&self.broker, broker) {
             self
         } else {
@@ -538,17 +542,17 @@ impl TopicConfigs {
     }
 
     /// Returns the broker configs, which apply unless the topic overrides them.
-    pub fn broker_defaults(&self) -> &BrokerConfigs {
+    pub(crate) fn broker_defaults(&self) -> &BrokerConfigs {
         &self.broker
     }
 
     /// Returns the topic's overrides.
-    pub fn overrides(&self) -> &ConfigMap {
+    pub(crate) fn overrides(&self) -> &ConfigMap {
         &self.overrides
     }
 
     /// Returns the effective value of a config, and its source.
-    pub fn value(&self, def: &ConfigDef) -> (Cow<'_, str>, ConfigSource) {
+    pub(crate) fn value(&self, def: &ConfigDef) -> (Cow<'_, str>, ConfigSource) {
         match def.topic.and_then(|name| self.overrides.get(name)) {
             Some(value) => (value.into(), ConfigSource::Topic),
             None => self.broker.value(def),
@@ -572,7 +576,7 @@ impl TopicConfigs {
     ///
     /// # Errors
     /// Fails if `min.compaction.lag.ms` exceeds `max.compaction.lag.ms`.
-    pub fn validate(&self) -> Result<(), ConfigError> {
+    pub(crate) fn validate(&self) -> Result<(), ConfigError> {
         let lag = |name| effective_value(&self.overrides, &self.broker, name).trim().parse::<i64>();
         match (lag("min.compaction.lag.ms"), lag("max.compaction.lag.ms")) {
             (Ok(min), Ok(max)) if min > max => Err(ConfigError::InvertedCompactionLag(min, max)),
@@ -581,53 +585,53 @@ impl TopicConfigs {
     }
 
     /// Returns the codec in which batches are stored, or `None` to keep the producer's.
-    pub fn codec(&self) -> Option<Codec> {
+    pub(crate) fn codec(&self) -> Option<Codec> {
         self.parsed.codec
     }
 
     /// Returns the maximum size of a record batch, in bytes.
-    pub fn max_message_bytes(&self) -> usize {
+    pub(crate) fn max_message_bytes(&self) -> usize {
         self.parsed.max_message_bytes
     }
 
     /// Returns the maximum size of a record in a compressed batch, in bytes.
-    pub fn max_decompressed_message_bytes(&self) -> usize {
+    pub(crate) fn max_decompressed_message_bytes(&self) -> usize {
         self.parsed.max_decompressed_message_bytes
     }
 
     /// Returns whether the topic uses `LogAppendTime`.
-    pub fn uses_log_append_time(&self) -> bool {
+    pub(crate) fn uses_log_append_time(&self) -> bool {
         self.parsed.uses_log_append_time
     }
 
     /// Returns how far a record's timestamp may be ahead of the broker's clock, in milliseconds.
-    pub fn timestamp_after_max_ms(&self) -> u64 {
+    pub(crate) fn timestamp_after_max_ms(&self) -> u64 {
         self.parsed.timestamp_after_max_ms
     }
 
     /// Returns how far a record's timestamp may be behind the broker's clock, in milliseconds.
-    pub fn timestamp_before_max_ms(&self) -> u64 {
+    pub(crate) fn timestamp_before_max_ms(&self) -> u64 {
         self.parsed.timestamp_before_max_ms
     }
 
     /// Returns whether `cleanup.policy` includes `compact`. If so, every record needs a key.
-    pub fn is_compacted(&self) -> bool {
+    pub(crate) fn is_compacted(&self) -> bool {
         self.parsed.is_compacted
     }
 
     /// Returns whether records bypass a journal in PostgreSQL (`diskless.enable`).
-    pub fn is_diskless(&self) -> bool {
+    pub(crate) fn is_diskless(&self) -> bool {
         self.parsed.is_diskless
     }
 
     /// Returns whether share groups may write dead letters to the topic
     /// (`errors.deadletterqueue.group.enable`).
-    pub fn accepts_dead_letters(&self) -> bool {
+    pub(crate) fn accepts_dead_letters(&self) -> bool {
         self.parsed.accepts_dead_letters
     }
 
     /// Returns the compaction configs, or `None` if the topic is not compacted.
-    pub fn compaction(&self) -> Option<CompactionConfigs> {
+    pub(crate) fn compaction(&self) -> Option<CompactionConfigs> {
         let value = |name| effective_value(&self.overrides, &self.broker, name);
         let number = |name| value(name).trim().parse().unwrap_or(u64::MAX);
         self.is_compacted().then(|| CompactionConfigs {
@@ -642,17 +646,17 @@ impl TopicConfigs {
 
     /// Returns whether `cleanup.policy` includes `delete`, which lets retention and `DeleteRecords`
     /// delete records.
-    pub fn has_delete_policy(&self) -> bool {
+    pub(crate) fn has_delete_policy(&self) -> bool {
         self.parsed.has_delete_policy
     }
 
     /// Returns the maximum size of a partition, in bytes, or `None` if there is no limit.
-    pub fn retention_bytes(&self) -> Option<u64> {
+    pub(crate) fn retention_bytes(&self) -> Option<u64> {
         self.parsed.retention_bytes
     }
 
     /// Returns the maximum age of a record, in milliseconds, or `None` if there is no limit.
-    pub fn retention_ms(&self) -> Option<u64> {
+    pub(crate) fn retention_ms(&self) -> Option<u64> {
         self.parsed.retention_ms
     }
 }

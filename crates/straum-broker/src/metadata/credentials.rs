@@ -134,7 +134,7 @@ impl ScramUsers {
     /// Returns a credential for an unknown user, which no password matches. It resembles a real
     /// credential and is the same on every broker, so authentication does not reveal whether a user
     /// exists.
-    pub fn fake_credential(&self, mechanism: ScramMechanism, user: &str) -> ScramCredential {
+    pub(crate) fn fake_credential(&self, mechanism: ScramMechanism, user: &str) -> ScramCredential {
         let secret = self.secret.as_deref().map_or(&[][..], |secret| secret);
         let bytes = |label: &str| mechanism.sign(secret, format!("{label} {user}").as_bytes());
         let real =

@@ -45,20 +45,20 @@ struct Bounds {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupSettings {
     /// The session timeouts that a classic member may request, in milliseconds.
-    pub classic_session_timeouts_ms: RangeInclusive<u64>,
+    pub(crate) classic_session_timeouts_ms: RangeInclusive<u64>,
     /// How long a classic group's first rebalance waits after each new member, in milliseconds.
-    pub initial_rebalance_delay_ms: u64,
+    pub(crate) initial_rebalance_delay_ms: u64,
     /// The maximum number of members of a classic group.
-    pub max_classic_members: usize,
+    pub(crate) max_classic_members: usize,
     /// The maximum number of members of a consumer group.
-    pub max_consumer_members: usize,
+    pub(crate) max_consumer_members: usize,
     /// The session timeout of the consumer protocol, in milliseconds.
     pub session_timeout_ms: u64,
     /// The heartbeat interval of the consumer protocol, in milliseconds. It is less than the
     /// session timeout.
-    pub heartbeat_interval_ms: u64,
+    pub(crate) heartbeat_interval_ms: u64,
     /// The maximum length of a committed offset's metadata, in UTF-16 code units.
-    pub max_offset_metadata_len: usize,
+    pub(crate) max_offset_metadata_len: usize,
     /// The configs that apply if the group is a share group.
     pub share: ShareSettings,
 }
@@ -69,7 +69,7 @@ pub struct ShareSettings {
     /// Where the group starts in a topic that it has not read.
     pub offset_reset: OffsetReset,
     /// Whether the records of open and aborted transactions are withheld.
-    pub is_read_committed: bool,
+    pub(crate) is_read_committed: bool,
     /// How long a member may hold a record, in milliseconds.
     pub lock_duration_ms: u32,
     /// The maximum number of deliveries of a record, at least 2.
@@ -77,17 +77,17 @@ pub struct ShareSettings {
     /// The maximum number of in-flight records in a share-partition.
     pub max_in_flight: u32,
     /// Whether members may renew their locks (KIP-1222).
-    pub allows_renewal: bool,
+    pub(crate) allows_renewal: bool,
     /// The name of the dead-letter topic (KIP-1191), which need not exist.
     pub dead_letter_topic: Option<String>,
     /// Whether a dead letter has the key and value of the original record.
-    pub copies_dead_letter_records: bool,
+    pub(crate) copies_dead_letter_records: bool,
     /// The maximum number of members.
-    pub max_members: usize,
+    pub(crate) max_members: usize,
     /// The members' session timeout, in milliseconds.
-    pub session_timeout_ms: u64,
+    pub(crate) session_timeout_ms: u64,
     /// The members' heartbeat interval, in milliseconds. It is less than the session timeout.
-    pub heartbeat_interval_ms: u64,
+    pub(crate) heartbeat_interval_ms: u64,
 }
 
 /// The configs of one group.
@@ -104,12 +104,12 @@ impl<'a> GroupConfigs<'a> {
     }
 
     /// Returns the broker configs, which apply unless the group overrides them.
-    pub fn broker_defaults(&self) -> &'a BrokerConfigs {
+    pub(crate) fn broker_defaults(&self) -> &'a BrokerConfigs {
         self.broker
     }
 
     /// Returns the value of a config, and its source.
-    pub fn value(&self, def: &ConfigDef) -> (Cow<'_, str>, ConfigSource) {
+    pub(crate) fn value(&self, def: &ConfigDef) -> (Cow<'_, str>, ConfigSource) {
         match def.group.and_then(|name| self.overrides.get(name)) {
             Some(value) => (value.into(), ConfigSource::Group),
             None => self.broker.value(def),
@@ -120,7 +120,11 @@ impl<'a> GroupConfigs<'a> {
     ///
     /// # Errors
     /// Fails if the name or the value is invalid, or if the value is outside the broker's bounds.
-    pub fn alter(&mut self, name: &str, change: ConfigChange<'_>) -> Result<(), ConfigError> {
+    pub(crate) fn alter(
+        &mut self,
+        name: &str,
+        change: ConfigChange<'_>,
+    ) -> Result<(), ConfigError> {
         if let ConfigChange::Reset = change {
             self.overrides.to_mut().remove(name);
             return Ok(());

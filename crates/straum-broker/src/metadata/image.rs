@@ -269,7 +269,7 @@ impl MetadataImage {
     }
 
     /// Returns the cluster version.
-    pub fn cluster_version(&self) -> ClusterVersion {
+    pub(crate) fn cluster_version(&self) -> ClusterVersion {
         self.cluster_version
     }
 
@@ -284,7 +284,7 @@ impl MetadataImage {
     }
 
     /// Estimates by how many bytes a command would grow the image of `engine`.
-    pub fn growth_bytes(&self, engine: &Engine, command: &Command<'_>) -> u64 {
+    pub(crate) fn growth_bytes(engine: &Engine, command: &Command<'_>) -> u64 {
         match *command {
             Command::PutTopic { register, partitions, metadata, .. } => {
                 let bytes = |partitions, metadata: &[u8]| {
@@ -368,7 +368,7 @@ impl MetadataImage {
     }
 
     /// Returns the topic with this id.
-    pub fn topic_by_id(&self, id: Uuid) -> Option<&Topic> {
+    pub(crate) fn topic_by_id(&self, id: Uuid) -> Option<&Topic> {
         self.topics_by_id.get(&id).map(|topic| &**topic)
     }
 
@@ -385,12 +385,12 @@ impl MetadataImage {
 
     /// Returns a counter that increases whenever a topic or an ACL changes, after which
     /// subscriptions may match different topics. It is only comparable within one process.
-    pub fn topics_version(&self) -> u64 {
+    pub(crate) fn topics_version(&self) -> u64 {
         self.topics_version
     }
 
     /// Returns whether the cluster-wide limit allows `partitions` more partitions.
-    pub fn has_capacity_for(&self, partitions: u32) -> bool {
+    pub(crate) fn has_capacity_for(&self, partitions: u32) -> bool {
         self.total_partitions + partitions <= MAX_TOTAL_PARTITIONS
     }
 
@@ -400,7 +400,7 @@ impl MetadataImage {
     }
 
     /// Returns whether a `Metadata` request may create this topic (`auto.create.topics.enable`).
-    pub fn allows_auto_creation(&self, name: &str) -> bool {
+    pub(crate) fn allows_auto_creation(&self, name: &str) -> bool {
         self.broker_configs.auto_creates_topics() && !INTERNAL_TOPICS.contains(&name)
     }
 
@@ -410,7 +410,7 @@ impl MetadataImage {
     }
 
     /// Returns the configs of a group, whether it exists or not.
-    pub fn group_configs(&self, id: &str) -> GroupConfigs<'_> {
+    pub(crate) fn group_configs(&self, id: &str) -> GroupConfigs<'_> {
         let overrides = self.group_overrides.get(id).map(|overrides| &overrides.configs);
         GroupConfigs::new(overrides, &self.broker_configs)
     }
@@ -424,20 +424,20 @@ impl MetadataImage {
     }
 
     /// Returns the prefix that the names of dead-letter topics must have. It may be empty.
-    pub fn dead_letter_topic_prefix(&self) -> String {
+    pub(crate) fn dead_letter_topic_prefix(&self) -> String {
         let prefix = self.broker_configs.value_by_name("errors.deadletterqueue.topic.name.prefix");
         prefix.trim().to_owned()
     }
 
     /// Returns the maximum number of share sessions on one broker.
-    pub fn max_share_sessions(&self) -> usize {
+    pub(crate) fn max_share_sessions(&self) -> usize {
         let limit = self.broker_configs.parse_u64("group.share.max.share.sessions");
         usize::try_from(limit).unwrap_or(usize::MAX)
     }
 
     /// Makes a write batch apply only if a group's overrides (or their absence) and the broker
     /// configs are unchanged since this image.
-    pub fn require_group_configs(&self, batch: &mut WriteBatch, group: &str) {
+    pub(crate) fn require_group_configs(&self, batch: &mut WriteBatch, group: &str) {
         let version = self.group_overrides.get(group).map_or(0, |overrides| overrides.version);
         self.require_broker_configs(batch);
         batch.require_version(&format!("{GROUP_CONFIGS_PREFIX}{group}"), version);
@@ -445,7 +445,7 @@ impl MetadataImage {
 
     /// Makes a write batch fail if an ACL or a credential has been deleted since this image. A
     /// creation that a paused broker completes late could otherwise undo that deletion.
-    pub fn require_no_revocation(&self, batch: &mut WriteBatch) {
+    pub(crate) fn require_no_revocation(&self, batch: &mut WriteBatch) {
         batch.require_version(REVOCATIONS, self.revocations_version);
     }
 
@@ -456,7 +456,7 @@ impl MetadataImage {
 
     /// Returns a write batch that replaces a group's overrides. It applies only if they and the
     /// broker configs are unchanged since this image.
-    pub fn replace_group_configs(&self, id: &str, configs: &GroupConfigs<'_>) -> WriteBatch {
+    pub(crate) fn replace_group_configs(&self, id: &str, configs: &GroupConfigs<'_>) -> WriteBatch {
         let mut batch = WriteBatch::default();
         self.require_group_configs(&mut batch, id);
         configs.push_write(&mut batch, id);
@@ -465,7 +465,7 @@ impl MetadataImage {
 
     /// Returns a number that changes with the ACLs, and when a credential is deleted. It is
     /// comparable only within this process.
-    pub fn permissions_version(&self) -> u64 {
+    pub(crate) fn permissions_version(&self) -> u64 {
         self.permissions_version
     }
 
@@ -485,13 +485,13 @@ impl MetadataImage {
     }
 
     /// Returns the recorded owner of a shard, which may be dead.
-    pub fn shard_owner(&self, shard: Shard) -> ShardOwner {
+    pub(crate) fn shard_owner(&self, shard: Shard) -> ShardOwner {
         self.shards[shard.index()]
     }
 
     /// Returns an empty write batch that applies only if the broker configs are unchanged since
     /// this image.
-    pub fn require_broker_configs_unchanged(&self) -> WriteBatch {
+    pub(crate) fn require_broker_configs_unchanged(&self) -> WriteBatch {
         let mut batch = WriteBatch::default();
         self.require_broker_configs(&mut batch);
         batch
@@ -504,7 +504,7 @@ impl MetadataImage {
 
     /// Returns an empty write batch that applies only if the topic (or its absence) and the broker
     /// configs are unchanged since this image.
-    pub fn require_topic_unchanged(&self, name: &str) -> WriteBatch {
+    pub(crate) fn require_topic_unchanged(&self, name: &str) -> WriteBatch {
         let mut batch = self.require_broker_configs_unchanged();
         batch.require_version(
             &topics::register_name(name),

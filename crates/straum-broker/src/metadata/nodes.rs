@@ -49,7 +49,7 @@ impl BrokerAddress {
     /// Returns the node id of the broker at this address. It is stable across restarts, because
     /// some clients cache ids for minutes. Unless it is configured, it is at least 2, so it
     /// never equals a standalone broker's default id.
-    pub fn node_id(&self) -> i32 {
+    pub(crate) fn node_id(&self) -> i32 {
         let checksum = crc32c::crc32c(self.host.as_bytes());
         let checksum = crc32c::crc32c_append(checksum, &self.port.to_be_bytes());
         self.id.unwrap_or((checksum >> 1).cast_signed().max(MIN_DERIVED_NODE_ID))
@@ -66,7 +66,7 @@ impl BrokerAddress {
 
     /// Describes why clients could not tell this broker from another, to follow "advertise" in a
     /// message. Returns `None` if they can.
-    pub fn find_conflict(&self, other: &Self) -> Option<String> {
+    pub(crate) fn find_conflict(&self, other: &Self) -> Option<String> {
         let is_used_by_other = |own: &Listener<'_>| {
             let mut others = other.listeners();
             others.any(|other| own.host.eq_ignore_ascii_case(other.host) && own.port == other.port)
@@ -84,7 +84,7 @@ impl BrokerAddress {
 
     /// Returns the key that matches a listener with its counterparts on other brokers. Brokers may
     /// have different listeners, which allows rolling changes.
-    pub fn listener_key(&self, listener: usize) -> ListenerKey {
+    pub(crate) fn listener_key(&self, listener: usize) -> ListenerKey {
         let protocols = || self.listeners().map(|listener| listener.protocol);
         let protocol = protocols().nth(listener).unwrap_or_default();
         let index = protocols().take(listener).filter(|earlier| *earlier == protocol).count();
@@ -99,7 +99,7 @@ impl BrokerAddress {
     }
 
     /// Returns the address for inter-broker connections, preferring TLS.
-    pub fn peer_address(&self, id: i32) -> PeerAddress {
+    pub(crate) fn peer_address(&self, id: i32) -> PeerAddress {
         let with_tls = self.listeners().find(|listener| listener.protocol.has_tls());
         match with_tls {
             Some(Listener { host, port, .. }) => {
@@ -110,7 +110,7 @@ impl BrokerAddress {
     }
 
     /// Formats the protocols of all listeners, in sorted order.
-    pub fn format_protocols(&self) -> String {
+    pub(crate) fn format_protocols(&self) -> String {
         let mut names: Vec<_> = self.listeners().map(|listener| listener.protocol.name()).collect();
         names.sort_unstable();
         names.join(", ")
@@ -119,7 +119,7 @@ impl BrokerAddress {
 
 /// Identifies a listener across brokers.
 #[derive(Clone, Copy, Debug)]
-pub struct ListenerKey {
+pub(crate) struct ListenerKey {
     protocol: SecurityProtocol,
     /// The listener's index among the listeners with the same protocol.
     index: usize,
@@ -156,7 +156,7 @@ impl Node {
     pub(crate) const STANDALONE_ID: i32 = 1;
 
     /// Creates the node of a standalone broker.
-    pub fn standalone(host: String, port: u16) -> Self {
+    pub(crate) fn standalone(host: String, port: u16) -> Self {
         Self {
             id: Self::STANDALONE_ID,
             host: StrBytes::from_string(host),
@@ -166,7 +166,7 @@ impl Node {
     }
 
     /// Returns a broker as advertised on a listener, or `None` if it has no such listener.
-    pub fn new(address: &BrokerAddress, listener: ListenerKey) -> Option<Self> {
+    pub(crate) fn new(address: &BrokerAddress, listener: ListenerKey) -> Option<Self> {
         let (host, port) = address.endpoint(listener)?;
         Some(Self {
             id: address.node_id(),
@@ -194,19 +194,19 @@ pub(crate) fn leader_weight(id: i32, topic: &Topic, partition: i32) -> u64 {
 
 /// The live brokers of a cluster, which determine each partition's leader.
 #[derive(Debug)]
-pub struct LeaderHints {
+pub(crate) struct LeaderHints {
     /// This broker's node id.
-    pub own_id: i32,
+    pub(crate) own_id: i32,
     /// The node ids of the others.
-    pub peer_ids: BTreeSet<i32>,
+    pub(crate) peer_ids: BTreeSet<i32>,
     /// When they last changed; `None` if that was while this broker was starting, and so perhaps
     /// the whole cluster.
-    pub since: Option<Instant>,
+    pub(crate) since: Option<Instant>,
 }
 
 impl LeaderHints {
     /// Returns whether this broker is a partition's leader.
-    pub fn is_local(&self, topic: &Topic, partition: i32) -> bool {
+    pub(crate) fn is_local(&self, topic: &Topic, partition: i32) -> bool {
         let own_weight = leader_weight(self.own_id, topic, partition);
         self.peer_ids.iter().all(|id| leader_weight(*id, topic, partition) <= own_weight)
     }
@@ -217,7 +217,11 @@ impl LeaderHints {
 ///
 /// The list always has the length that the topic asked for, because tools that reconcile topics
 /// take it for the replication factor. Brokers are repeated if there are too few.
-pub fn advertised_replicas<'a>(nodes: &'a [Node], topic: &Topic, partition: i32) -> Vec<&'a Node> {
+pub(crate) fn advertised_replicas<'a>(
+    nodes: &'a [Node],
+    topic: &Topic,
+    partition: i32,
+) -> Vec<&'a Node> {
     let mut ranked: Vec<_> = nodes.iter().collect();
     ranked.sort_by_cached_key(|node| Reverse(leader_weight(node.id, topic, partition)));
     let is_assigned = topic.replicas.assignments.contains_key(&partition);
@@ -230,7 +234,7 @@ pub fn advertised_replicas<'a>(nodes: &'a [Node], topic: &Topic, partition: i32)
 
 /// Returns the broker from which consumers in `rack` should read a partition. Returns `None` if the
 /// rack has no replica, or if this broker (the first of `nodes`) is in it.
-pub fn preferred_read_replica(
+pub(crate) fn preferred_read_replica(
     nodes: &[Node],
     rack: &StrBytes,
     topic: &Topic,

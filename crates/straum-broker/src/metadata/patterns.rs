@@ -33,7 +33,7 @@ const SYNTAX_TREE_FACTOR: usize = 256;
 
 /// The reason why a pattern cannot be compiled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PatternError {
+pub(crate) enum PatternError {
     /// RE2/J rejects it too.
     Invalid,
     /// It has something that Straum does not support, which the message names.
@@ -44,7 +44,7 @@ pub enum PatternError {
 
 impl PatternError {
     /// Returns the message for the client.
-    pub fn message(self) -> &'static str {
+    pub(crate) fn message(self) -> &'static str {
         match self {
             Self::Invalid | Self::TooComplex => {
                 "the pattern is not a valid RE2/J regular expression, or is too complex"
@@ -56,7 +56,7 @@ impl PatternError {
 
 /// Matches whole names against a pattern, within a limit on the work for all names together.
 #[derive(Debug)]
-pub struct Matcher {
+pub(crate) struct Matcher {
     dfa: DFA,
     cache: Cache,
     alphabet: Alphabet,
@@ -66,7 +66,7 @@ pub struct Matcher {
 
 impl Matcher {
     /// Returns the memory to compile and run a pattern, in bytes.
-    pub fn memory_bytes(text: &str) -> usize {
+    pub(crate) fn memory_bytes(text: &str) -> usize {
         MATCHER_BYTES + SYNTAX_TREE_FACTOR * text.len().min(MAX_PATTERN_BYTES)
     }
 
@@ -74,7 +74,7 @@ impl Matcher {
     ///
     /// # Errors
     /// Fails if the pattern is invalid, too long or too complex.
-    pub fn new(text: &str) -> Result<Self, PatternError> {
+    pub(crate) fn new(text: &str) -> Result<Self, PatternError> {
         let (nfa, alphabet) = compile(text, usize::MAX)?;
         let transitions_left = MAX_VISITED_STATES / transition_cost(&nfa);
         let config = DFA::config().skip_cache_capacity_check(true);
@@ -84,7 +84,7 @@ impl Matcher {
     }
 
     /// Returns whether a name matches, or `None` if finding out would exceed the limit.
-    pub fn is_match(&mut self, name: &str) -> Option<bool> {
+    pub(crate) fn is_match(&mut self, name: &str) -> Option<bool> {
         let Self { dfa, cache, alphabet, transitions_left } = self;
         let charge = || transitions_left.checked_sub(1).map(|left| *transitions_left = left);
         let bytes = name.chars().map(|character| alphabet.byte(character));
@@ -126,12 +126,12 @@ pub(crate) fn run_dfa(
 ///
 /// # Errors
 /// Also fails if the automaton exceeds `max_bytes`.
-pub fn compile_nfa(text: &str, max_bytes: usize) -> Result<NFA, PatternError> {
+pub(crate) fn compile_nfa(text: &str, max_bytes: usize) -> Result<NFA, PatternError> {
     compile(text, max_bytes).map(|(nfa, _)| nfa)
 }
 
 /// Returns how many visits to NFA states it can take to compute one transition of the DFA.
-pub fn transition_cost(nfa: &NFA) -> usize {
+pub(crate) fn transition_cost(nfa: &NFA) -> usize {
     let visits = |state: &State| match state {
         State::Union { alternates } => alternates.len(),
         _ => 1,

@@ -9,10 +9,10 @@ pub use straum_engine::TOPIC_PREFIX;
 pub const CLUSTER_ID: &str = "cluster/id";
 
 /// The name that every broker's `--cluster-name` must match. An unnamed cluster has none.
-pub const CLUSTER_NAME: &str = "cluster/name";
+pub(crate) const CLUSTER_NAME: &str = "cluster/name";
 
 /// The cluster version, in decimal. It names the newest formats that brokers may write.
-pub const CLUSTER_VERSION: &str = "cluster/version";
+pub(crate) const CLUSTER_VERSION: &str = "cluster/version";
 
 /// The prefix of shard registers. Each holds the id of the broker that owns the shard.
 pub const COORDINATOR_PREFIX: &str = "coordinator/";
@@ -25,11 +25,11 @@ pub const BROKER_CONFIGS: &str = "configs";
 
 /// The static broker configs, in JSON: the options of the broker that created the cluster, or of a
 /// standalone broker's latest start.
-pub const STATIC_BROKER_CONFIGS: &str = "configs/static";
+pub(crate) const STATIC_BROKER_CONFIGS: &str = "configs/static";
 
 /// The prefix of group configs. The group id is the rest of the name, and the value holds its
 /// overrides in JSON.
-pub const GROUP_CONFIGS_PREFIX: &str = "configs/group/";
+pub(crate) const GROUP_CONFIGS_PREFIX: &str = "configs/group/";
 
 /// An empty register whose presence enforces ACLs cluster-wide.
 pub const ACLS_ENFORCED: &str = "acls";
@@ -41,26 +41,26 @@ pub const ACL_PREFIX: &str = "acl/";
 pub const USERS_IMPORTED: &str = "users";
 
 /// The secret from which all brokers derive the same fake credential for an unknown user.
-pub const FAKE_CREDENTIAL_SECRET: &str = "users/secret";
+pub(crate) const FAKE_CREDENTIAL_SECRET: &str = "users/secret";
 
 /// The prefix of SCRAM credentials: `user/MECHANISM/NAME`.
-pub const USER_PREFIX: &str = "user/";
+pub(crate) const USER_PREFIX: &str = "user/";
 
 /// The prefix of client quotas. The entity is the rest of the name, and the value holds its rates,
 /// both in JSON.
-pub const QUOTA_PREFIX: &str = "quota/";
+pub(crate) const QUOTA_PREFIX: &str = "quota/";
 
 /// An empty register that every change of client quotas rewrites.
-pub const QUOTAS_VERSION: &str = "quotas";
+pub(crate) const QUOTAS_VERSION: &str = "quotas";
 
 /// An empty register that every deletion of an ACL or a credential rewrites.
-pub const REVOCATIONS: &str = "revocations";
+pub(crate) const REVOCATIONS: &str = "revocations";
 
 /// The prefix of broker registrations. Each rewrite is a heartbeat.
 pub const BROKER_PREFIX: &str = "broker/";
 
 /// The prefix of consumer groups and their members. The group's shard follows it.
-pub const GROUP_PREFIX: &str = "groups/";
+pub(crate) const GROUP_PREFIX: &str = "groups/";
 
 /// The prefix of the continuation registers of member values that exceed one register.
 pub const CONTINUATION_PREFIX: &str = "groups-rest/";
@@ -99,7 +99,7 @@ pub struct UnreadableRegister {
 
 impl UnreadableRegister {
     /// Creates an error that names the register and the cause.
-    pub fn new(register: &str, reason: &impl fmt::Display) -> Self {
+    pub(crate) fn new(register: &str, reason: &impl fmt::Display) -> Self {
         Self { register: register.into(), reason: reason.to_string() }
     }
 }

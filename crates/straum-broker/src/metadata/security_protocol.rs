@@ -22,7 +22,8 @@ pub enum SecurityProtocol {
 
 impl SecurityProtocol {
     /// All protocols.
-    pub const ALL: [Self; 4] = [Self::Plaintext, Self::Ssl, Self::SaslPlaintext, Self::SaslSsl];
+    pub(crate) const ALL: [Self; 4] =
+        [Self::Plaintext, Self::Ssl, Self::SaslPlaintext, Self::SaslSsl];
 
     /// Returns whether connections use TLS.
     pub fn has_tls(self) -> bool {

@@ -9,15 +9,15 @@ use straum_engine::RegisterVersion;
 use crate::metadata::registers::{COORDINATOR_PREFIX, GROUP_PREFIX};
 
 /// The number of shards. Changing it would move groups between shards.
-pub const SHARD_COUNT: usize = 64;
+pub(crate) const SHARD_COUNT: usize = 64;
 
 /// The contents of a shard's register.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ShardOwner {
     /// The instance id of the owner; `None` if the register was never written.
-    pub broker: Option<i32>,
+    pub(crate) broker: Option<i32>,
     /// The coordinator epoch: the version of the register. It increases with every change of owner.
-    pub epoch: RegisterVersion,
+    pub(crate) epoch: RegisterVersion,
 }
 
 /// The names of the shards' registers.
@@ -31,7 +31,7 @@ pub struct Shard(usize);
 
 impl Shard {
     /// The first shard. Its owner also runs the cluster's singleton tasks.
-    pub const FIRST: Self = Self(0);
+    pub(crate) const FIRST: Self = Self(0);
 
     /// Returns all shards, in order.
     pub fn all() -> impl Iterator<Item = Self> {
@@ -39,7 +39,7 @@ impl Shard {
     }
 
     /// Returns the shard's index, which is less than [`SHARD_COUNT`].
-    pub fn index(self) -> usize {
+    pub(crate) fn index(self) -> usize {
         self.0
     }
 
@@ -54,13 +54,13 @@ impl Shard {
     }
 
     /// Returns the shard whose owner is stored in this register.
-    pub fn from_owner_register(name: &str) -> Option<Self> {
+    pub(crate) fn from_owner_register(name: &str) -> Option<Self> {
         let shard = name.strip_prefix(COORDINATOR_PREFIX)?.parse().ok()?;
         (shard < SHARD_COUNT).then_some(Self(shard))
     }
 
     /// Returns the prefix of the registers of the shard's groups and their members.
-    pub fn groups_prefix(self) -> String {
+    pub(crate) fn groups_prefix(self) -> String {
         format!("{GROUP_PREFIX}{:02}/", self.0)
     }
 

@@ -16,17 +16,17 @@ use crate::metadata::registers::{TOPIC_PREFIX, to_json};
 use crate::metrics::TopicTraffic;
 
 /// The maximum number of partitions of one topic.
-pub const MAX_PARTITIONS: u32 = 10_000;
+pub(crate) const MAX_PARTITIONS: u32 = 10_000;
 
 /// The maximum number of partitions in the cluster. It is enforced when a write is applied.
-pub const MAX_TOTAL_PARTITIONS: u32 = 200_000;
+pub(crate) const MAX_TOTAL_PARTITIONS: u32 = 200_000;
 
 /// Kafka's internal topics. They would stay empty here, so they are never auto-created.
-pub const INTERNAL_TOPICS: [&str; 3] =
+pub(crate) const INTERNAL_TOPICS: [&str; 3] =
     ["__consumer_offsets", "__transaction_state", "__share_group_state"];
 
 /// The name of Kafka's metadata log, which no topic may have.
-pub const METADATA_TOPIC: &str = "__cluster_metadata";
+pub(crate) const METADATA_TOPIC: &str = "__cluster_metadata";
 
 /// A topic, as of one version of its register.
 #[derive(Clone, Debug)]
@@ -64,7 +64,7 @@ pub struct ReplicaPlacement {
 
 impl ReplicaPlacement {
     /// Returns a partition's number of replicas, or `None` if it has one per rack.
-    pub fn count(&self, partition: i32) -> Option<usize> {
+    pub(crate) fn count(&self, partition: i32) -> Option<usize> {
         self.assignments.get(&partition).map(|ids| ids.len()).or(self.factor.map(usize::from))
     }
 
@@ -83,7 +83,7 @@ struct StoredMetadata<'a> {
 }
 
 /// Returns whether Kafka accepts this topic name.
-pub fn is_valid_name(name: &str) -> bool {
+pub(crate) fn is_valid_name(name: &str) -> bool {
     let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     (1..=MAX_TOPIC_NAME_BYTES).contains(&name.len())
         && name.bytes().all(is_legal)
@@ -99,7 +99,7 @@ pub fn register_name(topic: &str) -> String {
 
 /// Adds the command that creates or updates a topic. Its outcome is
 /// [`TooManyPartitions`](straum_engine::Outcome::TooManyPartitions) if the cluster would exceed
-/// [`MAX_TOTAL_PARTITIONS`].
+/// `MAX_TOTAL_PARTITIONS`.
 pub fn push_upsert_command(
     batch: &mut WriteBatch,
     name: &str,
@@ -167,7 +167,7 @@ impl Topic {
         }
     }
 
-    /// Returns the number of partitions, from 1 to [`MAX_PARTITIONS`].
+    /// Returns the number of partitions, from 1 to `MAX_PARTITIONS`.
     #[expect(clippy::cast_possible_truncation, reason = "the logs were built from a u32")]
     pub fn partition_count(&self) -> u32 {
         self.logs.len() as u32

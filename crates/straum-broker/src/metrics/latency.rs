@@ -18,7 +18,7 @@ pub struct Latencies {
 
 impl Metrics {
     /// Returns the latencies of all `Produce` requests so far. The counts wrap around.
-    pub fn produce_latencies(&self) -> Latencies {
+    pub(crate) fn produce_latencies(&self) -> Latencies {
         // The library exposes a histogram's counts only by encoding them.
         let labels = RequestLabels { request: ApiNameLabel(ApiKey::Produce as i16) };
         let mut registry = Registry::default();
@@ -40,7 +40,7 @@ impl Metrics {
 impl Latencies {
     /// Returns the latencies that were added after `earlier`.
     #[must_use]
-    pub fn since(mut self, earlier: &Self) -> Self {
+    pub(crate) fn since(mut self, earlier: &Self) -> Self {
         self.sum_seconds -= earlier.sum_seconds;
         for (count, earlier) in self.cumulative.iter_mut().zip(earlier.cumulative) {
             *count = count.wrapping_sub(earlier);

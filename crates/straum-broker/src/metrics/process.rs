@@ -7,24 +7,24 @@ use rustix::time::{ClockId, clock_gettime};
 
 /// The resource usage of this process. A value is `None` if the platform does not report it.
 #[derive(Debug, Default)]
-pub struct ProcessUsage {
+pub(crate) struct ProcessUsage {
     /// The user and system CPU time of all threads.
-    pub cpu_time: Option<Duration>,
+    pub(crate) cpu_time: Option<Duration>,
     /// The resident set size, in bytes.
-    pub resident_bytes: Option<u64>,
+    pub(crate) resident_bytes: Option<u64>,
     /// The size of the address space, in bytes.
-    pub virtual_bytes: Option<u64>,
+    pub(crate) virtual_bytes: Option<u64>,
     /// The number of threads.
-    pub threads: Option<u64>,
+    pub(crate) threads: Option<u64>,
     /// The number of open file descriptors.
-    pub open_fds: Option<usize>,
+    pub(crate) open_fds: Option<usize>,
     /// The soft limit on open file descriptors.
-    pub max_fds: Option<u64>,
+    pub(crate) max_fds: Option<u64>,
 }
 
 impl ProcessUsage {
     /// Measures the usage. This blocks for a time that grows with the number of open files.
-    pub fn measure() -> Self {
+    pub(crate) fn measure() -> Self {
         Self {
             cpu_time: clock_gettime(ClockId::ProcessCPUTime).try_into().ok(),
             resident_bytes: resident_bytes(),

@@ -86,7 +86,7 @@ impl<S: Subscriber> Layer<S> for RecentWarningsLayer {
 }
 
 /// Returns the retained lines, most recent first.
-pub fn recent_warnings() -> Vec<Warning> {
+pub(crate) fn recent_warnings() -> Vec<Warning> {
     RECENT.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
 }
 

@@ -285,7 +285,7 @@ impl TlsAcceptor {
 
 /// Returns the subject of the client's certificate, such as `CN=alice,O=acme`. Returns `None` if
 /// the client sent no certificate.
-pub fn client_subject(stream: &TlsStream<TcpStream>) -> Option<String> {
+pub(crate) fn client_subject(stream: &TlsStream<TcpStream>) -> Option<String> {
     let (_, connection) = stream.get_ref();
     certificates::subject(connection.peer_certificates()?.first()?)
 }

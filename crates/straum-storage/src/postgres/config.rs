@@ -224,7 +224,7 @@ impl PostgresConfig {
     ///
     /// # Errors
     /// Fails if the URL or a variable is invalid.
-    pub fn parse(url: &str) -> Result<Option<Self>, ConfigError> {
+    pub(crate) fn parse(url: &str) -> Result<Option<Self>, ConfigError> {
         let rest = url.strip_prefix("postgres://").or_else(|| url.strip_prefix("postgresql://"));
         rest.map(|rest| Self::new(split_url(rest)?, |name| env::var(name).ok())).transpose()
     }

@@ -15,15 +15,15 @@ pub struct Durability {
     /// The server's version.
     pub version: String,
     /// The setting `fsync`.
-    pub has_fsync: bool,
+    pub(crate) has_fsync: bool,
     /// The setting `synchronous_standby_names`.
     pub standby_names: String,
     /// The number of connected synchronous standbys; `None` if the role lacks `pg_monitor`.
     pub standbys: Option<i64>,
     /// The timeline, which changes with every promotion.
-    pub timeline: i32,
+    pub(crate) timeline: i32,
     /// Whether the server has a logical replication slot, in any database.
-    pub has_logical_slot: bool,
+    pub(crate) has_logical_slot: bool,
 }
 
 impl Durability {

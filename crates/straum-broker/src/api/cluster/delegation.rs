@@ -151,7 +151,7 @@ impl ChartSubject {
 
 impl Report {
     /// Creates this broker's report for a client.
-    pub fn new(server: &ServerState, client: &Client, query: &ReportQuery) -> Self {
+    pub(crate) fn new(server: &ServerState, client: &Client, query: &ReportQuery) -> Self {
         let image = server.broker.image();
         let may_describe = |resource: Resource<'_>| {
             image.acls().is_authorized(client.identity(), Operation::Describe, resource)

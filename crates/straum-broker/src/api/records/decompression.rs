@@ -24,7 +24,7 @@ const GROWTH: usize = 4;
 ///
 /// # Errors
 /// Fails if the request has no memory left, or the broker is shutting down.
-pub async fn run_decompression<T: Send + 'static>(
+pub(crate) async fn run_decompression<T: Send + 'static>(
     memory: &Reservation,
     compressed_bytes: usize,
     work: impl Fn(&Decompressor) -> T + Send + Sync + 'static,

@@ -24,7 +24,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The prefetch state for object storage reads: the newest span of each prefetched log.
 #[derive(Debug, Default)]
-pub struct RemotePrefetcher(Mutex<HashMap<Box<str>, PrefetchSpan>>);
+pub(crate) struct RemotePrefetcher(Mutex<HashMap<Box<str>, PrefetchSpan>>);
 
 /// An offset range of a log that has been prefetched or is being prefetched.
 #[derive(Debug)]
@@ -81,7 +81,7 @@ impl RemotePrefetcher {
 
 /// Prefetches the next span of a log, if a consumer that continues at `next` needs it soon and
 /// there is memory to spare.
-pub fn prefetch(call: &ApiCall, log: Box<str>, next: Offset) {
+pub(crate) fn prefetch(call: &ApiCall, log: Box<str>, next: Offset) {
     let prefetcher = &call.server.remote_prefetcher;
     let Some(start) = prefetcher.claim_next_span(&log, next, Instant::now()) else { return };
     let server = Arc::clone(&call.server);

@@ -28,9 +28,9 @@ pub(crate) type TransactionalRead<R> = Result<Option<RecordsAndAborted<R>>, Read
 #[derive(Debug)]
 pub(crate) struct TransactionalReadPlan {
     /// The plan to read the records.
-    pub records: ReadPlan,
+    pub(crate) records: ReadPlan,
     /// The search for aborted transactions; `None` if there can be none, or they are not needed.
-    pub aborted: Option<AbortedTransactionSearch>,
+    pub(crate) aborted: Option<AbortedTransactionSearch>,
 }
 
 impl TransactionalReadPlan {

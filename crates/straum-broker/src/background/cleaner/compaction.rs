@@ -5,11 +5,11 @@
 mod candidate;
 pub mod checkpoint;
 mod disk_space;
-pub mod key_map;
+pub(crate) mod key_map;
 mod live_log;
 pub mod pass;
 pub mod rewrite;
-pub mod scan;
+pub(crate) mod scan;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-pub use candidate::dirty_bytes;
+pub(crate) use candidate::dirty_bytes;
 use straum_engine::platform;
 use straum_engine::{Command, Offset};
 use tokio::sync::oneshot;
@@ -53,7 +53,7 @@ const MAX_BACKOFF_MS: u64 = 10 * 60_000;
 const ORPHAN_GRACE_MS: u64 = 60 * 60_000;
 
 /// Compacts partitions until the broker stops. Temporary files are created in `temp_dir`.
-pub async fn run_compactor(broker: BrokerHandle, metrics: Metrics, temp_dir: PathBuf) {
+pub(crate) async fn run_compactor(broker: BrokerHandle, metrics: Metrics, temp_dir: PathBuf) {
     let mut ticks = interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut compactor = Compactor::new(broker, metrics, temp_dir);

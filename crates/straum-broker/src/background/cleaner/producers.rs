@@ -35,7 +35,7 @@ const MIN_PRODUCER_IDLE_MS: u64 = 900_000;
 const MIN_TRANSACTIONAL_ID_IDLE_MS: u64 = 3_600_000;
 
 /// Expires idle ids and updates the state's gauges until the broker stops.
-pub async fn run_expiration(broker: BrokerHandle, metrics: Metrics) {
+pub(crate) async fn run_expiration(broker: BrokerHandle, metrics: Metrics) {
     let mut ticks = interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {

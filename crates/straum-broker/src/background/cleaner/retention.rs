@@ -34,7 +34,7 @@ const OFFSET_EXPIRY_TICKS: u64 = 60;
 const MAX_CONCURRENT_SEARCHES: usize = 100;
 
 /// Deletes old records and expired offsets until the broker stops.
-pub async fn run_retention(broker: BrokerHandle) {
+pub(crate) async fn run_retention(broker: BrokerHandle) {
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut retention = RetentionEnforcer::default();

@@ -16,7 +16,7 @@ use crate::metadata::image::MetadataImage;
 
 /// A consumer group as of one moment.
 #[derive(Debug)]
-pub struct GroupSnapshot {
+pub(crate) struct GroupSnapshot {
     /// The description without members.
     group: DescribedGroup,
     members: Vec<MemberSnapshot>,
@@ -33,7 +33,7 @@ struct MemberSnapshot {
 
 impl ConsumerGroup {
     /// Takes a snapshot for `ConsumerGroupDescribe`.
-    pub fn snapshot(&self) -> GroupSnapshot {
+    pub(crate) fn snapshot(&self) -> GroupSnapshot {
         let members = self.members.iter().map(|member| MemberSnapshot {
             info: member.info().clone(),
             epoch: if member.state.has_left_temporarily {
@@ -55,12 +55,12 @@ impl ConsumerGroup {
 
 impl GroupSnapshot {
     /// Returns the memory that the snapshot may keep alive, in bytes.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.memory_bytes
     }
 
     /// Returns the memory that [`describe`](Self::describe) allocates, in bytes.
-    pub fn description_bytes(&self, image: &MetadataImage) -> usize {
+    pub(crate) fn description_bytes(&self, image: &MetadataImage) -> usize {
         let members = self.members.iter().map(|member| {
             let assignments = [&member.assigned, &member.target]
                 .map(|partitions| partitions.description_bytes::<TopicPartitions>(image));
@@ -71,7 +71,7 @@ impl GroupSnapshot {
     }
 
     /// Describes the group. The group id is left unset.
-    pub fn describe(self, image: &MetadataImage) -> DescribedGroup {
+    pub(crate) fn describe(self, image: &MetadataImage) -> DescribedGroup {
         let assignment = |partitions: PartitionSet| {
             Assignment::default().with_topic_partitions(partitions.by_topic(|id, numbers| {
                 let name = image.topic_by_id(id).map_or("", |topic| &topic.name);

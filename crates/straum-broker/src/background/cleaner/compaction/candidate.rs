@@ -79,7 +79,7 @@ pub(super) fn find_due_partitions(
 
 /// Returns the approximate dirty bytes of a partition, or `None` if this broker does not compact
 /// it.
-pub fn dirty_bytes(broker: &Broker, topic: &Topic, number: u32) -> Option<u64> {
+pub(crate) fn dirty_bytes(broker: &Broker, topic: &Topic, number: u32) -> Option<u64> {
     let partition = TopicIdPartition { topic_id: topic.id, number };
     let configs = topic.configs.compaction()?;
     let history = CompactionHistory::default();

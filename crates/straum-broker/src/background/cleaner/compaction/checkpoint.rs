@@ -14,7 +14,7 @@ const HORIZONS_PER_RETENTION: u64 = 8;
 /// stored as a pair of both numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "(Offset, u64)", into = "(Offset, u64)")]
-pub struct Horizon {
+pub(crate) struct Horizon {
     before: Offset,
     /// In milliseconds since the Unix epoch.
     time_ms: u64,
@@ -37,21 +37,21 @@ impl From<Horizon> for (Offset, u64) {
 #[serde(default)]
 pub struct CleanerCheckpoint {
     /// The end of the scanned range.
-    pub end: Offset,
+    pub(crate) end: Offset,
     /// When the compacted prefix was installed, in milliseconds since the Unix epoch.
-    pub time_ms: u64,
+    pub(crate) time_ms: u64,
     /// The horizons of the recent passes, oldest first.
     #[serde(rename = "moments")]
-    pub horizons: Vec<Horizon>,
+    pub(crate) horizons: Vec<Horizon>,
     /// The offset of the prefix's first tombstone, or an earlier offset. A pass is due when that
     /// tombstone expires.
-    pub first_tombstone: Option<Offset>,
+    pub(crate) first_tombstone: Option<Offset>,
     /// The offset after the prefix's last record, if an empty batch follows it.
-    pub trailing_gap: Option<Offset>,
+    pub(crate) trailing_gap: Option<Offset>,
 }
 
 /// Returns the end of a log's compacted prefix, if only an empty batch lies between `from` and it.
-pub fn trailing_gap_end(engine: &Engine, log: &str, from: Offset) -> Option<Offset> {
+pub(crate) fn trailing_gap_end(engine: &Engine, log: &str, from: Offset) -> Option<Offset> {
     let prefix = engine.compacted_prefix(log).filter(|prefix| from < prefix.end)?;
     let gap = CleanerCheckpoint::from_bytes(prefix.checkpoint).trailing_gap?;
     (gap <= from).then_some(prefix.end)
@@ -60,12 +60,12 @@ pub fn trailing_gap_end(engine: &Engine, log: &str, from: Offset) -> Option<Offs
 impl CleanerCheckpoint {
     /// Decodes a checkpoint. An unreadable checkpoint is empty, which only retains tombstones
     /// longer.
-    pub fn from_bytes(bytes: &[u8]) -> Self {
+    pub(crate) fn from_bytes(bytes: &[u8]) -> Self {
         serde_json::from_slice(bytes).unwrap_or_default()
     }
 
     /// Encodes the checkpoint.
-    pub fn to_bytes(&self) -> Vec<u8> {
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
         serde_json::to_vec(self).unwrap_or_default() // Numbers always serialize.
     }
 

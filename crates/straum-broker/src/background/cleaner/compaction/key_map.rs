@@ -68,7 +68,7 @@ struct HashBucket {
 /// A map from key hash to the key's last record. The hash is keyed with a secret, so clients cannot
 /// craft collisions.
 #[derive(Debug)]
-pub struct KeyMap {
+pub(crate) struct KeyMap {
     secret: [u8; 16],
     temp_dir: PathBuf,
     file: Option<File>,
@@ -79,7 +79,7 @@ pub struct KeyMap {
 impl KeyMap {
     /// Creates an empty map. It spills to an unnamed file in `temp_dir`, which is deleted when the
     /// process exits.
-    pub fn new(temp_dir: PathBuf) -> Self {
+    pub(crate) fn new(temp_dir: PathBuf) -> Self {
         let secret = Uuid::new_v4().into_bytes();
         Self {
             secret,
@@ -95,7 +95,7 @@ impl KeyMap {
     ///
     /// # Errors
     /// Fails if the temporary file cannot be written.
-    pub fn insert(
+    pub(crate) fn insert(
         &mut self,
         key: &[u8],
         number: u64,
@@ -149,7 +149,7 @@ impl KeyMap {
     ///
     /// # Errors
     /// Fails if the temporary file cannot be read.
-    pub fn for_each_retained(mut self, mut retain: impl FnMut(u64)) -> io::Result<()> {
+    pub(crate) fn for_each_retained(mut self, mut retain: impl FnMut(u64)) -> io::Result<()> {
         let mut last = HashMap::new();
         let mut block = vec![0; BLOCK_BYTES];
         for HashBucket { buffered, spilled } in mem::take(&mut self.buckets) {

@@ -63,17 +63,17 @@ pub struct PassOutcome {
     /// had a key; then the log is unchanged.
     pub end: Option<Offset>,
     /// The offset after the last retained record, if the prefix ends with deleted ones.
-    pub trailing_gap: Option<Offset>,
+    pub(crate) trailing_gap: Option<Offset>,
     /// No retained tombstone precedes this offset, unless an unreadable batch keeps it.
-    pub first_tombstone: Option<Offset>,
+    pub(crate) first_tombstone: Option<Offset>,
     /// The number of records before the pass.
-    pub records: u64,
+    pub(crate) records: u64,
     /// The number of retained records.
-    pub retained: u64,
+    pub(crate) retained: u64,
     /// The number of keyless records. They are deleted.
-    pub keyless: u64,
+    pub(crate) keyless: u64,
     /// The number of unreadable records. They are retained.
-    pub unreadable: u64,
+    pub(crate) unreadable: u64,
 }
 
 /// The first record of a read.

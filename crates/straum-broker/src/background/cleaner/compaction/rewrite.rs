@@ -58,7 +58,7 @@ struct OpenBatch {
 
 /// Builds the compacted prefix, in offset order.
 #[derive(Debug)]
-pub struct BatchRewriter {
+pub(crate) struct BatchRewriter {
     /// The times within the topic's retention, in Unix milliseconds; `None` if the topic has no
     /// retention time.
     retained_times: Option<RangeInclusive<u64>>,
@@ -70,7 +70,7 @@ pub struct BatchRewriter {
 
 impl BatchRewriter {
     /// Creates a rewriter for a topic that retains records with these times, in Unix milliseconds.
-    pub fn new(retained_times: Option<RangeInclusive<u64>>) -> Self {
+    pub(crate) fn new(retained_times: Option<RangeInclusive<u64>>) -> Self {
         Self { retained_times, end: 0, open: None, finished: Vec::new(), finished_bytes: 0 }
     }
 
@@ -92,7 +92,7 @@ impl BatchRewriter {
     ///
     /// # Errors
     /// Fails if the records cannot be compressed.
-    pub fn rewrite_batch(
+    pub(crate) fn rewrite_batch(
         &mut self,
         payload: &Payload<'_>,
         retained: &RoaringTreemap,
@@ -229,12 +229,12 @@ impl BatchRewriter {
     }
 
     /// Returns the size of the finished batches that have not been taken, in bytes.
-    pub fn finished_bytes(&self) -> usize {
+    pub(crate) fn finished_bytes(&self) -> usize {
         self.finished_bytes
     }
 
     /// Takes the batches finished since the last call.
-    pub fn take_batches(&mut self) -> Vec<CompactedBatch> {
+    pub(crate) fn take_batches(&mut self) -> Vec<CompactedBatch> {
         self.finished_bytes = 0;
         mem::take(&mut self.finished)
     }
@@ -245,7 +245,7 @@ impl BatchRewriter {
     ///
     /// # Errors
     /// Fails if the records cannot be compressed.
-    pub fn finish(&mut self, end: Offset) -> io::Result<Option<Offset>> {
+    pub(crate) fn finish(&mut self, end: Offset) -> io::Result<Option<Offset>> {
         self.close_batch()?;
         let gap = (self.end < end).then_some(self.end);
         if gap.is_some() {

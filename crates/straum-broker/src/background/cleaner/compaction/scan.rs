@@ -34,7 +34,7 @@ impl BatchSummary {
 
 /// The state of the first scan. Records are numbered from 0.
 #[derive(Debug)]
-pub struct KeyScanner {
+pub(crate) struct KeyScanner {
     keys: KeyMap,
     retained: RoaringTreemap,
     next_number: u64,
@@ -48,24 +48,24 @@ pub struct KeyScanner {
 
 /// The result of the first scan.
 #[derive(Debug)]
-pub struct KeyScanResult {
+pub(crate) struct KeyScanResult {
     /// The retained records.
-    pub retained: RoaringTreemap,
+    pub(crate) retained: RoaringTreemap,
     /// The offset of the first tombstone that has not expired. It may be superseded.
-    pub first_tombstone: Option<Offset>,
+    pub(crate) first_tombstone: Option<Offset>,
     /// The end of the last batch with a keyed or unreadable record, or 0 if there is none.
-    pub keyed_end: Offset,
+    pub(crate) keyed_end: Offset,
     /// The number of scanned records.
-    pub records: u64,
+    pub(crate) records: u64,
     /// The number of records without a key. They are deleted.
-    pub keyless: u64,
+    pub(crate) keyless: u64,
     /// The number of records in unreadable batches. They are retained.
-    pub unreadable: u64,
+    pub(crate) unreadable: u64,
 }
 
 impl KeyScanner {
     /// Starts a scan. Temporary files are created in `temp_dir`.
-    pub fn new(temp_dir: PathBuf, tombstone_horizon: Offset) -> Self {
+    pub(crate) fn new(temp_dir: PathBuf, tombstone_horizon: Offset) -> Self {
         Self {
             keys: KeyMap::new(temp_dir),
             retained: RoaringTreemap::default(),
@@ -79,7 +79,7 @@ impl KeyScanner {
     }
 
     /// Returns the number of the next record.
-    pub fn next_record_number(&self) -> u64 {
+    pub(crate) fn next_record_number(&self) -> u64 {
         self.next_number
     }
 
@@ -87,7 +87,7 @@ impl KeyScanner {
     ///
     /// # Errors
     /// Fails if the temporary file cannot be written.
-    pub fn scan_batch(&mut self, payload: &Payload<'_>, is_aborted: bool) -> io::Result<()> {
+    pub(crate) fn scan_batch(&mut self, payload: &Payload<'_>, is_aborted: bool) -> io::Result<()> {
         let BatchSummary { header, record_count: count } = BatchSummary::of(payload);
         let mut number = self.next_number;
         let end = self.next_number + count;
@@ -137,7 +137,7 @@ impl KeyScanner {
     ///
     /// # Errors
     /// Fails if the temporary file cannot be read.
-    pub fn finish(self) -> io::Result<KeyScanResult> {
+    pub(crate) fn finish(self) -> io::Result<KeyScanResult> {
         let Self {
             keys,
             mut retained,
