@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{env, io, iter};
 
-use reqwest::{ClientBuilder, NoProxy, Proxy, Response};
+use reqwest::{ClientBuilder, Proxy, Response};
 use rustls::{ClientConfig, RootCertStore};
 use straum_protocol::tls::provider;
 use straum_protocol::tls::truststore::{self, TruststoreError};
@@ -90,9 +90,35 @@ pub fn client_builder(
 /// A SOCKS proxy is not supported, and is bypassed.
 fn proxy_from_environment() -> Option<Proxy> {
     let mut urls = PROXY_VARIABLES.into_iter().filter_map(|name| env::var(name).ok());
-    let (proxy, url) = urls.find_map(|url| Some((Proxy::all(&url).ok()?, url)))?;
-    let is_socks = url.starts_with("socks") && url.contains("://");
-    (!is_socks).then(|| proxy.no_proxy(NoProxy::from_env()))
+    let url = urls.find(|url| Proxy::all(url).is_ok())?;
+    if url.starts_with("socks") && url.contains("://") {
+        return None;
+    }
+    let exclusions = env::var("NO_PROXY").or_else(|_| env::var("no_proxy")).unwrap_or_default();
+    Some(proxy_except(url, exclusions))
+}
+
+/// Returns a proxy for every host that no entry in the comma-separated `exclusions` matches.
+/// `reqwest::NoProxy` would not do: it ignores entries such as `*.corp.example` and `10.*`.
+fn proxy_except(url: String, mut exclusions: String) -> Proxy {
+    exclusions.make_ascii_lowercase();
+    Proxy::custom(move |target| {
+        let host = target.host_str()?;
+        let is_excluded = exclusions.split(',').any(|entry| matches_host(entry.trim(), host));
+        (!is_excluded).then(|| url.clone())
+    })
+}
+
+/// Returns whether an entry of `NO_PROXY` matches a host. An entry is a suffix (`*.corp.example`,
+/// `.corp.example` or `*`), a prefix (`10.*` or `10.`), or else the whole host.
+fn matches_host(entry: &str, host: &str) -> bool {
+    if entry.starts_with(['*', '.']) {
+        host.ends_with(entry.trim_start_matches('*'))
+    } else if entry.ends_with(['*', '.']) {
+        host.starts_with(entry.trim_end_matches('*'))
+    } else {
+        host == entry
+    }
 }
 
 /// Reads the body of a response.
@@ -108,4 +134,45 @@ pub async fn read_body(mut response: Response, max_bytes: usize) -> Result<Vec<u
         body.extend_from_slice(&chunk);
     }
     Ok(body)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader, Write};
+    use std::net::TcpListener;
+    use std::thread;
+
+    use super::*;
+
+    /// Starts a server that answers one request with `name`, and returns its port.
+    fn answer_once(name: &'static str) -> u16 {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            BufReader::new(&stream).lines().find(|line| line.as_ref().unwrap().is_empty());
+            write!(stream, "HTTP/1.0 200 OK\r\n\r\n{name}").unwrap();
+        });
+        port
+    }
+
+    async fn who_answers(host: &str, exclusions: &str) -> String {
+        let proxy_url = format!("http://127.0.0.1:{}", answer_once("proxy"));
+        let url = format!("http://{host}:{}", answer_once("target"));
+        let roots = Arc::new(RootCertStore::empty());
+        let builder = client_builder(roots, Duration::from_mins(1)).unwrap().no_proxy();
+        let client = builder.proxy(proxy_except(proxy_url, exclusions.into())).build().unwrap();
+        client.get(url).send().await.unwrap().text().await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn excluded_hosts_bypass_the_proxy() {
+        for exclusions in ["*", "127.0.0.1", "other, 127.*", "127.", ".0.1", "*.0.1"] {
+            assert_eq!(who_answers("127.0.0.1", exclusions).await, "target", "{exclusions}");
+        }
+        assert_eq!(who_answers("localhost", "LocalHost").await, "target");
+        for exclusions in ["", "10.*", "12.", "127", "*.example"] {
+            assert_eq!(who_answers("127.0.0.1", exclusions).await, "proxy", "{exclusions}");
+        }
+    }
 }
