@@ -69,12 +69,11 @@ fn is_fetch(call: &ApiCall) -> bool {
 
 impl ShareRequest {
     pub(super) fn decode(call: &ApiCall) -> Result<Self, CloseConnection> {
-        let request = if is_fetch(call) {
+        if is_fetch(call) {
             call.decode().map(Self::from_fetch)
         } else {
             call.decode().map(Self::from_acknowledge)
-        };
-        request.map_err(|_| CloseConnection("cannot decode a share group request".into()))
+        }
     }
 
     fn from_fetch(request: ShareFetchRequest) -> Self {
