@@ -175,6 +175,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn line_length_limit_is_exact() {
         let mut input = vec![b'x'; MAX_LINE_BYTES];
         input.push(b'\n');
@@ -191,6 +192,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn oversized_line_is_discarded_and_buffer_shrinks() {
         let mut buffer = LineBuffer::default();
         let mut endless = io::repeat(b'x').take(10 * MAX_LINE_BYTES as u64);

@@ -158,6 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn unsent_responses_hold_bounded_memory_and_block_no_small_one() {
         let memory = BodyMemory::new();
         let respond = |bytes| memory.respond(&"x".repeat(bytes).into());

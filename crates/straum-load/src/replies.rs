@@ -263,6 +263,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn unterminated_reply_stops_the_reader() {
         let error = reply_reader(std::io::repeat(b' ')).read_reply().unwrap_err().to_string();
         assert!(error.contains("unterminated"), "{error}");

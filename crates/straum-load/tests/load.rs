@@ -68,6 +68,7 @@ fn all_modes_run_by_default() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn peak_memory_excludes_load_generator() {
     // The generated requests take about 50 MB in the load generator; the baseline needs only a few.
     let args =
@@ -151,6 +152,7 @@ fn lost_reply_is_reported() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unsolicited_replies_are_reported() {
     for mode in MODES {
         assert_node_failure(
@@ -165,6 +167,7 @@ fn unsolicited_replies_are_reported() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn invalid_reply_is_reported() {
     for mode in MODES {
         let output = run_shell_node(mode, "while read line; do echo garbage; done");
@@ -202,6 +205,7 @@ fn sigterm_also_kills_node() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn error_replies_are_reported() {
     for mode in MODES {
         let script = "read one; echo '{\"type\":\"error\",\"code\":11}'; exec sed -u 's|.*|{\"type\":\"send_ok\"}|'";

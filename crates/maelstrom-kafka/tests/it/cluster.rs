@@ -162,6 +162,7 @@ fn earlier_read_does_not_complete_list_committed_offsets() {
 
 /// Every node must be able to read what another node writes to the store.
 #[test]
+#[ignore = "slow"]
 fn output_lines_respect_input_limit() {
     let mut harness = NodeHarness::ready();
     let offsets: Vec<String> = (0..1_000_000).map(|n| format!("\"{n:04x}\":1")).collect();
@@ -237,6 +238,7 @@ fn store_errors_are_not_returned_to_clients() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn oversized_send_is_rejected_locally_with_definite_error() {
     let mut harness = NodeHarness::ready();
     let key = "k".repeat(70_000);

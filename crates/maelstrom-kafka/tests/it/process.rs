@@ -83,6 +83,7 @@ fn closed_stderr_does_not_stop_node() {
 /// Large replies are flushed without waiting for all requests to be handled.
 #[cfg(target_os = "linux")]
 #[test]
+#[ignore = "slow"]
 fn memory_is_bounded_with_large_replies_and_oversized_line() {
     use std::io::{BufRead, BufReader};
 

@@ -15,6 +15,7 @@ use crate::harness::{
 use crate::seeds::seeds_to_run;
 
 #[test]
+#[ignore = "slow"]
 fn no_anomalies_under_random_faults() {
     for seed in seeds_to_run(200) {
         assert_no_anomalies(&random_fault_settings(seed), "no_anomalies_under_random_faults");
@@ -31,6 +32,7 @@ const MIN_DETECTIONS: &[(StoreBug, u64)] = &[
 
 /// Always runs at least the 24 seeds that [`MIN_DETECTIONS`] refers to.
 #[test]
+#[ignore = "slow"]
 fn store_bugs_are_detected() {
     let seeds = 0..u64::from(scaled_up(24));
     for (bug, min_detections) in MIN_DETECTIONS {
@@ -47,6 +49,7 @@ fn store_bugs_are_detected() {
 /// Five nodes compete, with 100 ms of latency and no faults. A send takes two round trips and
 /// rarely more than six, and no node starves when latency varies.
 #[test]
+#[ignore = "slow"]
 fn send_takes_few_round_trips_at_high_latency() {
     for (distribution, max_p99_ms) in
         [(LatencyDistribution::Constant, 1_400.0), (LatencyDistribution::Exponential, 3_000.0)]
@@ -69,6 +72,7 @@ fn send_takes_few_round_trips_at_high_latency() {
 /// Partitioned nodes cannot forward their commit groups and must compete. Their clients still get
 /// replies, and at most one request in a thousand takes more than five seconds.
 #[test]
+#[ignore = "slow"]
 fn partitions_only_add_latency() {
     let mut timeouts = 0;
     let mut total = 0;

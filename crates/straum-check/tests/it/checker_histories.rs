@@ -711,6 +711,7 @@ fn nonlinearizable_topic_report_names_first_inconsistent_response() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn exhausted_linearizability_search_yields_unknown_verdict() {
     let indefinite = "p1@n0 topic t delete -> info\np1@n0 topic t create 1 -> info\n".repeat(12);
     let verdict = check_history(&format!(

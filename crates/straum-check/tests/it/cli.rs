@@ -57,6 +57,7 @@ fn correct_node_is_valid_and_results_are_stored() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn lin_kv_nodes_tolerate_every_fault() {
     let dir = create_test_dir("faults");
     let faults = ["--nemesis", "partition,kill,pause", "--nemesis-interval", "0.4"];

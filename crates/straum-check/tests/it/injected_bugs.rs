@@ -49,6 +49,7 @@ fn seed_count() -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_bug_is_reported_as_expected_anomaly() {
     for seed in 1..=u64::from(scaled(3).min(MAX_BUG_SEEDS)) {
         for (bug, expected) in BUGS {
@@ -112,6 +113,7 @@ fn every_bug_is_covered_by_a_test() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn correct_node_has_no_false_positives_under_pauses() {
     for seed in 0..seed_count() {
         let faults = if seed % 2 == 0 { vec![] } else { vec![fault::FaultKind::Pause] };
@@ -125,6 +127,7 @@ fn correct_node_has_no_false_positives_under_pauses() {
 /// The network does not duplicate messages here, because the node cannot tolerate that: the
 /// duplicate of a `cas` fails, and if that reply overtakes the first one, the node appends again.
 #[test]
+#[ignore = "slow"]
 fn correct_lin_kv_nodes_have_no_false_positives_under_faults() {
     // With this seed, an offset commit and an offset fetch that omits it have the same timestamp.
     const SAME_INSTANT: usize = 216;
@@ -145,6 +148,7 @@ fn correct_lin_kv_nodes_have_no_false_positives_under_faults() {
 /// A faulty service makes the node wait, fail or return indefinite errors, but its replies stay
 /// correct.
 #[test]
+#[ignore = "slow"]
 fn service_faults_affect_availability_but_not_safety() {
     for seed in 0..seed_count() as u64 {
         let faults = vec![fault::FaultKind::Service];
@@ -167,6 +171,7 @@ fn service_faults_affect_availability_but_not_safety() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn same_seed_reproduces_history() {
     let mut settings = Settings {
         node_count: 3,

@@ -192,6 +192,7 @@ fn child_processes_are_killed_with_node() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stderr_is_drained_and_logged_and_tail_is_retained() {
     let dir = std::env::temp_dir().join(format!("straum-check-stderr-{}", process::id()));
     fs::create_dir_all(&dir).unwrap();

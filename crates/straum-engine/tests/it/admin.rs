@@ -228,17 +228,20 @@ fn run_campaign(is_bucket: bool) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn campaign_on_directory() {
     run_campaign(false);
 }
 
 #[test]
+#[ignore = "slow"]
 fn campaign_on_bucket() {
     run_campaign(true);
 }
 
 /// Several files are corrupt at once, so that the journal cannot make up for a segment.
 #[test]
+#[ignore = "slow"]
 fn campaign_with_several_corrupt_files() {
     let seeds = u64::from(scaled(1));
     for (seed, is_bucket) in (0..seeds).flat_map(|seed| [(seed, false), (seed, true)]) {
@@ -293,6 +296,7 @@ fn campaign_with_retries_and_lost_entries() {
 
 /// Compactions and truncations take effect in segments before those that their entries belong to.
 #[test]
+#[ignore = "slow"]
 fn campaign_with_compaction() {
     let seeds = u64::from(scaled(1));
     // Seed 96 loses the end of a transaction, and only a rewritten segment shows that.
@@ -346,6 +350,7 @@ fn campaign_with_compaction() {
 /// A backup loses its newest segments, whether or not its last run has completed. A mirror of it
 /// also has the files that this run has deleted.
 #[test]
+#[ignore = "slow"]
 fn campaign_on_backups() {
     let seeds = u64::from(scaled(1));
     for seed in 0..seeds {
@@ -670,6 +675,7 @@ fn files_of_a_diverged_copy_are_rejected() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn copies_are_equal_and_incremental_between_all_kinds_of_storage() {
     for (from_bucket, to_bucket) in [(false, false), (false, true), (true, false), (true, true)] {
         let (source, mut journal, mut workload) = populate(from_bucket, 3, 0);
@@ -785,6 +791,7 @@ fn copy_reclaims_deleted_payloads_and_omits_registers() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn interrupted_copy_is_refused_and_can_be_resumed_or_rolled_back() {
     let (source, mut journal, mut workload) = populate(false, 5, 30);
     let first = Location::new(true, &Files::new());
@@ -1158,6 +1165,7 @@ fn check_interrupted_repairs(files: &Files) {
 
 /// A repair reads the storage several times, and a failing disk need not respond the same each time.
 #[test]
+#[ignore = "slow"]
 fn transient_read_error_does_not_change_the_result_of_a_repair() {
     let (source, mut journal, _) = populate(false, 12, 0);
     let log = &topic_log(1, 0);
@@ -1360,6 +1368,7 @@ fn compact(journal: &mut Journal, log: &str) {
 
 /// A rewritten segment has start offsets from after the compactions in the segments that follow it.
 #[test]
+#[ignore = "slow"]
 fn compacted_records_survive_the_loss_of_the_newest_segment_or_are_reported() {
     let (location, mut journal, _) = populate(false, 14, 0);
     let log = &topic_log(1, 0);

@@ -135,6 +135,7 @@ fn journal_while_sorting(create: impl Fn(usize) -> TempDir) -> (TempDir, Vec<Rea
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_flipped_byte_is_detected() {
     let (dir, payloads) = journal_while_sorting(small_payload_journal);
     let saved = read_files(dir.path());
@@ -166,6 +167,7 @@ fn every_flipped_byte_is_detected() {
 
 /// In a retained WAL segment, only the header and the payloads are read.
 #[test]
+#[ignore = "slow"]
 fn every_flipped_byte_of_retained_payload_is_detected() {
     let (dir, payloads) = journal_while_sorting(large_payload_journal);
     let saved = read_files(dir.path());

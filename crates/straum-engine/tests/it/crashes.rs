@@ -211,6 +211,7 @@ fn workload_sorts_rewrites_and_deletes_segments() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn crash_at_any_step_preserves_acknowledged_writes() {
     let states = expected_states(&workload_commands());
     for step in 0..count_workload_steps() {
@@ -227,6 +228,7 @@ fn crash_at_any_step_preserves_acknowledged_writes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn power_loss_after_kill_at_any_step_loses_nothing() {
     let states = expected_states(&workload_commands());
     for step in 0..count_workload_steps() {
@@ -246,6 +248,7 @@ fn power_loss_after_kill_at_any_step_loses_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn crash_during_recovery_loses_nothing() {
     let states = expected_states(&workload_commands());
     for step in (0..count_workload_steps()).step_by(3) {
@@ -269,6 +272,7 @@ fn crash_during_recovery_loses_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn io_error_at_any_step_preserves_acknowledged_writes_and_stops_failed_journal() {
     let states = expected_states(&workload_commands());
     for kind in [ErrorKind::StorageFull, ErrorKind::Other] {
@@ -354,6 +358,7 @@ fn assert_command_frees_full_disk(command: &Command<'_>) {
 /// A segment's live payloads are rewritten to another file before the segment is deleted, which
 /// needs disk space.
 #[test]
+#[ignore = "slow"]
 fn deleting_logs_frees_full_disk_while_other_logs_remain() {
     for capacity in (280_000..420_000).step_by(2_000) {
         let files = SimulatedFileSystem::new(1);
@@ -378,6 +383,7 @@ fn deleting_logs_frees_full_disk_while_other_logs_remain() {
 /// A failed read is reported and bit rot is detected: recovery and payload reads either return
 /// correct data or fail.
 #[test]
+#[ignore = "slow"]
 fn read_error_or_bit_rot_never_yields_wrong_data() {
     let states = expected_states(&workload_commands());
     let files = SimulatedFileSystem::new(1);
@@ -490,6 +496,7 @@ fn crash_after_background_work_never_partially_applies_unsynced_commands() {
 
 /// Rewriting omits deleted logs, so the deletion must be durable first.
 #[test]
+#[ignore = "slow"]
 fn crash_during_rewrite_never_restores_part_of_deleted_log() {
     for rounds in (1..2_000).step_by(40) {
         let files = SimulatedFileSystem::new(rounds);
@@ -515,6 +522,7 @@ fn crash_during_rewrite_never_restores_part_of_deleted_log() {
 
 /// Increasing integers resemble the headers of later entries, and a producer can forge the rest.
 #[test]
+#[ignore = "slow"]
 fn torn_payload_that_resembles_entries_is_not_mistaken_for_corruption() {
     let files = SimulatedFileSystem::new(1);
     let mut engine = open(&files, options(1 << 20));

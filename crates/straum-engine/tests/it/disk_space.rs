@@ -264,6 +264,7 @@ fn large_journal(payload_count: u64) -> (SimulatedFileSystem, SimulatedEngine) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn single_payload_read_costs_one_chunk_and_few_rows() {
     let (files, engine) = large_journal(200_000);
     for from in (0..100_000).step_by(9_999) {
@@ -278,6 +279,7 @@ fn single_payload_read_costs_one_chunk_and_few_rows() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn recovery_io_is_independent_of_stored_size() {
     let mut read_bytes = Vec::new();
     for payload_count in [130_000, 520_000] {

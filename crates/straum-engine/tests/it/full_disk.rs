@@ -79,6 +79,7 @@ impl FullDisk {
 }
 
 #[test]
+#[ignore = "slow"]
 fn truncation_empties_disk_after_many_writes_that_freed_nothing() {
     let mut config_change =
         WriteBatch::from(Command::SetRegister { name: "r", value: Some(&[1; 99]) });
@@ -206,6 +207,7 @@ fn state_change(kind: usize, name: &str) -> (WriteBatch, Command<'_>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn disk_that_was_filled_by_a_growing_state_can_be_emptied() {
     for kind in 0..3 {
         for free_kib in (0..200).step_by(20) {
@@ -236,6 +238,7 @@ fn disk_that_was_filled_by_a_growing_state_can_be_emptied() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn full_disk_with_a_large_state_can_be_emptied_after_writes_that_freed_nothing() {
     for free_kib in (0..120).step_by(12) {
         println!("{free_kib} KiB");

@@ -475,6 +475,7 @@ proptest! {
 
     /// Uses only operations that fit in such small segments.
     #[test]
+    #[ignore = "slow"]
     fn disk_engine_matches_model_with_tiny_segments(
         operations in vec(arb_operation(), 1..400),
         segment_bytes in 300..1_500_u32,

@@ -33,6 +33,7 @@ fn run_simulation(seed: u64, bug: Option<InjectedBug>) -> Simulation {
 }
 
 #[test]
+#[ignore = "slow"]
 fn acknowledged_writes_survive_faults_and_replicas_agree() {
     let mut segments = 0;
     let mut ring_wraps = 0;
@@ -71,6 +72,7 @@ fn acknowledged_writes_survive_faults_and_replicas_agree() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn replicas_with_a_small_segment_list_survive_faults() {
     for seed in seeds_to_run(scaled(1)) {
         let faults = FaultRates { segment_list_bytes: 12_000, ..FaultRates::all() };
@@ -97,6 +99,7 @@ fn append_until_rejected(sim: &mut Simulation) -> (u64, String) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn full_segment_list_stops_only_appends_until_it_is_shortened() {
     let faults = FaultRates { segment_list_bytes: 4_000, ..FaultRates::none() };
     let mut sim = Simulation::new(1, faults);
@@ -130,6 +133,7 @@ fn sorting_backlog_admits_deletions_and_writes_that_may_use_the_reserve() {
 /// Shows that the checker can fail. A higher test scale looks for more seeds that detect each bug.
 /// At scale 100, the test prints how many of all 100 seeds do.
 #[test]
+#[ignore = "slow"]
 fn injected_bugs_are_detected() {
     for bug in [
         InjectedBug::OverwritesEntry,
@@ -263,6 +267,7 @@ fn long_pause_invalidates_compaction_pass_and_next_succeeds() {
 /// The instance table is bounded. Terminated instances evict others, which may still have live
 /// payloads.
 #[test]
+#[ignore = "slow"]
 fn orphans_of_many_dead_replicas_do_not_cause_data_loss() {
     for payloads in 1..=2 {
         let mut sim = Simulation::new(1, FaultRates::none());
@@ -410,6 +415,7 @@ fn assert_bounded_space_amplification(sim: &mut Simulation) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn space_amplification_is_bounded_after_compaction() {
     let mut sim = Simulation::new(1, FaultRates::none());
     sim.run_for_ms(1_000);

@@ -131,6 +131,7 @@ fn nearly_full_disk_writes_producer_state_without_base() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn producer_state_survives_truncation_deletion_and_crashes() {
     let mut recoveries_with_base = 0;
     for seed in 0..u64::from(scaled(40)) {

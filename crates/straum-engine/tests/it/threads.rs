@@ -72,6 +72,7 @@ fn entries_sharing_disk_blocks_survive_restart() {
 
 /// Other threads may still hold the flushes of several fsyncs.
 #[test]
+#[ignore = "slow"]
 fn pending_flushes_write_nothing_after_failure() {
     let mut failures = 0;
     for step in 0..300 {

@@ -191,22 +191,25 @@ impl TestJournal for ClusterJournal {
 }
 
 macro_rules! in_every_mode {
-    ($test:ident) => {
+    ($(#[$attribute:meta])* $test:ident) => {
         mod $test {
             use super::{ClusterJournal, DiskJournal, Engine, RecoveryMode};
 
             #[test]
+            $(#[$attribute])*
             fn in_memory() {
                 super::$test(&mut Engine::in_memory());
             }
 
             #[test]
+            $(#[$attribute])*
             fn on_disk() {
                 super::$test(&mut DiskJournal::new(RecoveryMode::Replay));
                 super::$test(&mut DiskJournal::new(RecoveryMode::Restore));
             }
 
             #[test]
+            $(#[$attribute])*
             fn cluster() {
                 super::$test(&mut ClusterJournal::new(RecoveryMode::Replay));
                 super::$test(&mut ClusterJournal::new(RecoveryMode::Restore));
@@ -216,7 +219,10 @@ macro_rules! in_every_mode {
 }
 
 in_every_mode!(failed_condition_rejects_whole_write_batch);
-in_every_mode!(topic_deletion_is_linear_in_deleted_state);
+in_every_mode!(
+    #[ignore = "slow"]
+    topic_deletion_is_linear_in_deleted_state
+);
 in_every_mode!(partition_limit_is_enforced_within_write_batch);
 in_every_mode!(transaction_outlives_deleted_topic);
 

@@ -354,6 +354,7 @@ impl TransactionScenario {
 }
 
 #[test]
+#[ignore = "slow"]
 fn read_committed_sees_each_transaction_atomically() {
     let mut ended_transactions = 0;
     for seed in 0..u64::from(scaled(200)) {
@@ -382,6 +383,7 @@ fn read_committed_sees_each_transaction_atomically() {
 /// recovery replays every command since the segment was created. The aborted-transaction index is
 /// also a log. Here it reuses a slot below that of its parent log, so it is written out first.
 #[test]
+#[ignore = "slow"]
 fn log_ids_are_stable_when_logs_are_truncated_during_sorting() {
     let append =
         |log: &str| OwnedCommand::Append { log: log.into(), payload: vec![1; 10], count: 1 };

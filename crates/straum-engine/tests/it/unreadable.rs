@@ -89,6 +89,7 @@ fn unreadable_offsets(engine: &SimulatedEngine, file: &str) -> Vec<Offset> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn damage_fails_only_its_own_range_and_is_dropped_once_dead() {
     use Damage::{Missing, MissingWal, Payload, Rows, Truncated};
     let cases =

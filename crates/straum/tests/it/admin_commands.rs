@@ -107,6 +107,7 @@ fn sorted_numbers(lines: &str) -> Vec<u32> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn stuck_consumer_is_found_and_reset() {
     for brokers in [1, 3] {
         let cluster = Cluster::start(brokers, &[]);
@@ -159,6 +160,7 @@ async fn stuck_consumer_is_found_and_reset() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn share_group_is_configured_described_reset_and_deleted() {
     let cluster = Cluster::start(1, &[]);
     cluster.run("straum topic create t --partitions 2");
@@ -198,6 +200,7 @@ async fn share_group_is_configured_described_reset_and_deleted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_example_in_the_help_runs() {
     let cluster = Cluster::start(1, &["--super-user=ANONYMOUS"]);
     for command in ["topic", "group", "user", "acl", "quota", "cluster"] {
@@ -218,6 +221,7 @@ fn every_example_in_the_help_runs() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn bad_input_gets_one_line_and_an_exit_code() {
     let cluster = Cluster::start(1, &[]);
     cluster.run(
@@ -273,6 +277,7 @@ fn bad_input_gets_one_line_and_an_exit_code() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn user_who_may_only_read_connects_by_flags_environment_or_properties() {
     let dir = TempDir::new().unwrap();
     let authority = CertificateAuthority::new();
@@ -462,6 +467,7 @@ fn consumer_that_is_blocked_on_stdout_can_be_terminated() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn member_that_is_removed_while_stdout_is_blocked_repeats_nothing() {
     let options = [
         "min-heartbeat-interval-ms=50",

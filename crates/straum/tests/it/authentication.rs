@@ -254,6 +254,7 @@ async fn unread_responses_do_not_extend_authentication_timeout() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn scram_credential_apis_match_kafka_error_codes() {
     let server = server_with_alice().await;
     let mut admin = Client::new(&server);

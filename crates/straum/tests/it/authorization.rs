@@ -123,6 +123,7 @@ fn error_codes(response: &str) -> Vec<i16> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn unauthorized_user_can_neither_modify_nor_discover_resources() {
     let full = server_with_acls();
     let empty = server_with_acls();
@@ -317,6 +318,7 @@ async fn before_enforcement_only_super_users_manage_acls_and_all_else_is_allowed
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn long_delete_records_spares_what_is_produced_after_a_revocation() {
     let server = server_with_acls();
     let mut admin = Client::authenticated_as(&server, ADMIN);

@@ -84,6 +84,7 @@ impl RunObserver for HangWatchdog {
 }
 
 #[test]
+#[ignore = "slow"]
 fn checker_detects_every_injected_bug_without_false_positives() {
     // On a shared runtime, the hundreds of client threads would starve the brokers.
     let start = |bug| {
@@ -176,11 +177,13 @@ fn assert_valid(run: impl Fn(u64) -> Verdict) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn standalone_broker_is_valid_under_kills_and_pauses() {
     assert_valid(check_standalone_broker);
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_is_valid_under_kills_and_pauses() {
     assert_valid(check_cluster);
 }

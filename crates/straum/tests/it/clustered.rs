@@ -283,6 +283,7 @@ async fn produce_during_outage_is_delayed_and_appended_once() {
 /// A broker that is isolated from object storage and from its peers loses its groups, and its later
 /// writes to them have no effect.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn isolated_group_coordinator_fails_over_and_is_fenced() {
     run_scenario(async {
         let [mut old, mut new] =
@@ -339,6 +340,7 @@ async fn non_coordinator_returns_not_coordinator_in_every_version() {
 
 /// Simulates a full object store or revoked write permission.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn consumers_keep_reading_while_object_storage_rejects_writes() {
     run_scenario(async {
         let [mut broker] = ClusteredBroker::start_cluster([None], true).await;

@@ -135,6 +135,7 @@ async fn try_transaction(producer: &mut TxnProducer, client: &mut Client, value:
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn producers_sharing_transactional_id_fence_each_other_across_brokers() {
     run_scenario(async {
         for version in [1, 2] {

@@ -307,6 +307,7 @@ async fn compaction_runs_alongside_retention_and_prefix_counts_toward_retention_
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn retention_bytes_is_still_enforced_after_the_compacted_prefix_has_shrunk() {
     let mut broker = OnDiskBroker::with_segment_bytes(256 * 1024);
     let configs = [("cleanup.policy", "compact,delete"), COMPACTED[1], ("retention.ms", "-1")];

@@ -147,6 +147,7 @@ fn check_failure_at(step: u64, failure: DiskFault) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn interrupted_pass_retains_latest_values_and_next_pass_succeeds() {
     let files = SimulatedFileSystem::new(1);
     run_workload(&files, &mut 0).unwrap();

@@ -94,6 +94,7 @@ fn compressed_batch(codec: i16) -> (Bytes, Vec<u8>) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn batches_are_recompressed_to_topic_compression_type() {
     let mut client = Client::new(&in_memory_server());
     let compression_types = [

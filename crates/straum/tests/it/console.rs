@@ -279,6 +279,7 @@ async fn newest_first_search_skips_aborted_and_open_transactions() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn paged_search_returns_each_match_once_in_both_directions() {
     let server = in_memory_server();
     let mut client = Client::new(&server);

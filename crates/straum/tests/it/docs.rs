@@ -43,6 +43,7 @@ fn find_files(dir: &Path, extension: &str) -> Vec<PathBuf> {
 fn read_markdown_pages() -> BTreeMap<PathBuf, String> {
     let others = [
         "README",
+        "crates/maelstrom-kafka/README",
         "ARCHITECTURE",
         "CHANGELOG",
         "CONTRIBUTING",

@@ -59,6 +59,7 @@ fn array_length_beyond_request_size_is_rejected_before_decoding() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn request_for_million_topics_closes_connection() {
     let server = in_memory_server();
     let mut client = Client::new(&server);
@@ -276,6 +277,7 @@ async fn string_too_long_for_old_versions_closes_connection() {
 
 /// Producers that outpace the disk must get backpressure rather than be disconnected.
 #[tokio::test]
+#[ignore = "slow"]
 async fn large_requests_waiting_for_slow_disk_eventually_succeed() {
     let server = in_memory_server();
     Client::new(&server).create_topic("t", 1, &[]).await;

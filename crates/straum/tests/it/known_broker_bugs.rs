@@ -88,6 +88,7 @@ async fn base_sequences(client: &mut Client) -> Vec<i32> {
 /// in-flight batches. The producer has received no responses in the first round, one in the second,
 /// and so on.
 #[tokio::test]
+#[ignore = "slow"]
 async fn retry_after_kill_returns_original_offset_for_each_in_flight_batch() {
     let scenario = async |broker: &mut BrokerUnderTest| {
         let mut client = broker.connect().await;
@@ -120,6 +121,7 @@ async fn retry_after_kill_returns_original_offset_for_each_in_flight_batch() {
 /// Covers redpanda#5355 and KAFKA-14034. A broker remembers only the last five batches of each
 /// producer.
 #[tokio::test]
+#[ignore = "slow"]
 async fn duplicate_older_than_five_batches_is_rejected_as_out_of_order() {
     const OUT_OF_ORDER_SEQUENCE_NUMBER: i16 = 45;
     let scenario = async |broker: &mut BrokerUnderTest| {

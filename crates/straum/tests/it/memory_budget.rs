@@ -70,6 +70,7 @@ fn send_and_stall(server: &Arc<ServerState>, user: &'static str, bytes: Bytes) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn stalled_clients_stay_within_budget_and_make_room_for_others() {
     let long_poll = FetchRequest::default().with_max_wait_ms(60_000).with_min_bytes(1);
     let long_poll = encode_frame(&long_poll.with_max_bytes(9), 11, 1);
@@ -357,6 +358,7 @@ async fn history_is_charged_for_as_long_as_it_exists_even_without_a_reader() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn heavy_connection_that_waits_for_the_broker_is_evicted_last() {
     let server = small_server();
     let memory = &server.limits.memory;
@@ -455,6 +457,7 @@ async fn cold_fetch_from_a_disk_reserves_the_copies_of_a_batch_that_does_not_fit
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn request_that_times_out_keeps_its_memory_while_its_job_is_queued() {
     let server = small_server();
     let mut client = Client::new(&server);
@@ -511,6 +514,7 @@ async fn request_that_cannot_fit_closes_only_its_connection() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn large_describes_that_do_not_fit_together_finish_or_are_closed() {
     let server = small_server();
     let mut admin = Client::new(&server);

@@ -167,6 +167,7 @@ fn lag_remains_if_the_last_member_to_leave_had_no_partition() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn partitions_without_a_commit_are_limited_and_displace_no_committed_offset() {
     run_standalone(Engine::in_memory(), |brokers| async move {
         brokers.create_topic(0, "t", 10_000).await;

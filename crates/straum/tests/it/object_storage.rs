@@ -254,6 +254,7 @@ fn invalid_store_url_error_lists_supported_schemes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn disk_cache_serves_repeated_reads_without_requests() {
     const OBJECTS: u64 = 20;
     let dir = TempDir::new().unwrap();

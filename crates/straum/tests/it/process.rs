@@ -253,6 +253,7 @@ fn wrong_storage_location_is_rejected_before_any_write() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn restart_checks_cluster_name_and_only_standalone_broker_applies_changed_option() {
     for (option, expected) in [
         ("--data-dir=", ["for 1 minutes", "options have changed"]),

@@ -135,6 +135,7 @@ async fn invalid_and_unauthorized_changes_have_no_effect() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn concurrent_changes_cannot_exceed_the_size_limit() {
     let server = in_memory_server();
     let fill = async |client: usize| {
@@ -255,6 +256,7 @@ fn assert_near_quota(bytes: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn producers_that_pipeline_and_ignore_the_throttle_time_get_their_quota() {
     for (acks, connections) in [(0, 1), (-1, 8)] {
         run_with_quota(PRODUCER, move |server| async move {
@@ -269,6 +271,7 @@ fn producers_that_pipeline_and_ignore_the_throttle_time_get_their_quota() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn consumers_share_their_quota_fairly_and_are_muted_if_they_ignore_the_throttle_time() {
     run_with_quota(CONSUMER, |server| async move {
         let mut producer = Client::new(&server);

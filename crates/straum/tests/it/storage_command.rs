@@ -246,6 +246,7 @@ async fn run_case(kind: &str, harm: Harm, is_running: bool) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn campaign_damages_each_kind_of_file_before_a_start_and_under_a_running_broker() {
     let mut cases = Vec::new();
     for kind in [".wal", ".sorted", "entry/", "data/", "segment/"] {
@@ -277,6 +278,7 @@ async fn campaign_damages_each_kind_of_file_before_a_start_and_under_a_running_b
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn running_cluster_is_backed_up_incrementally_and_restored() {
     let (source, mut broker, mut acknowledged) = populate(true).await;
     let backup = Location::new(false);

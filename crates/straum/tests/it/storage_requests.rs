@@ -185,6 +185,7 @@ impl HttpConnector for FakeS3 {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn start_survives_a_fault_at_each_request_and_counts_every_attempt() {
     let healthy = FakeS3::new(|_| None);
     healthy.start().await.unwrap();

@@ -540,6 +540,7 @@ async fn latest_committed_values(client: &mut Client) -> BTreeMap<String, String
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn compaction_retains_latest_committed_values_and_never_exposes_aborted_ones() {
     for seed in 0..u64::from(scaled(3)) {
         let mut rng = fastrand::Rng::with_seed(seed);

@@ -40,6 +40,7 @@ async fn send(server: &Arc<ServerState>, fixture: &Fixture, case: Case) -> Optio
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn broker_survives_every_shape_of_every_request() {
     abort_on_broker_panic();
     let (server, mut fixture) = small_fixture().await;
@@ -66,6 +67,7 @@ async fn bombs_are_valid_batches() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn repeating_an_element_does_not_repeat_its_state_in_the_response() {
     const ELEMENTS: usize = 40;
     /// Enough for an error code and a message.

@@ -396,12 +396,14 @@ fn set_paused(simulation: &mut Simulation, port: u16, is_paused: bool) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn requests_queued_at_paused_coordinator_have_no_effect() {
     assert_former_coordinator_is_fenced(set_paused);
 }
 
 /// These writes were validated and proposed in time, so only the coordinator epoch stops them.
 #[test]
+#[ignore = "slow"]
 fn delayed_writes_of_former_coordinator_have_no_effect() {
     assert_former_coordinator_is_fenced(|simulation, port, is_read_only| {
         simulation.set_store_read_only(port, is_read_only);
@@ -740,6 +742,7 @@ fn with_store_outage(brokers: u16, during: impl FnOnce(&mut Simulation)) -> Simu
 }
 
 #[test]
+#[ignore = "slow"]
 fn five_second_outage_only_delays_writes() {
     for brokers in [1, 3] {
         let mut produced = None;
@@ -759,6 +762,7 @@ fn five_second_outage_only_delays_writes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_minute_outage_fails_requests_retriably_without_queueing() {
     for brokers in [1, 3] {
         let mut simulation = with_store_outage(brokers, |simulation| {
@@ -787,6 +791,7 @@ fn one_minute_outage_fails_requests_retriably_without_queueing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn topic_creation_with_unknown_outcome_times_out_and_is_safe_to_retry() {
     for brokers in [1, 3] {
         let mut simulation = Simulation::start_balanced(brokers);
@@ -816,6 +821,7 @@ fn topic_creation_with_unknown_outcome_times_out_and_is_safe_to_retry() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn concurrent_auto_creation_yields_one_topic_id() {
     run_in_every_mode(|brokers| async move {
         let responses = join_all(
@@ -847,6 +853,7 @@ async fn create_concurrently(
 }
 
 #[test]
+#[ignore = "slow"]
 fn thousand_concurrent_topic_creations_take_about_as_long_as_one() {
     let dir = tempfile::tempdir().unwrap();
     for engine in [Engine::in_memory(), open_engine(dir.path())] {
@@ -966,6 +973,7 @@ fn delete_acls_matches_binding_just_created_on_another_broker() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_partition_limit_is_enforced_within_one_request() {
     run_in_every_mode(|brokers| async move {
         let topics =

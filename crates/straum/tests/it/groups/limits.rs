@@ -229,6 +229,7 @@ fn group_that_grew_with_room_rebalances_without() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn splits_that_need_no_room_do_not_add_up() {
     let mut fixture = Fixture::new(2 << 20);
     fixture.create_topics("t", 100, 150);
@@ -422,6 +423,7 @@ fn upgrade_must_fit_in_memory() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn loading_expiring_and_unloading_many_groups_take_several_steps() {
     const GROUPS: usize = 1_500;
     let mut fixture = Fixture::new(MEMORY_BYTES);

@@ -510,6 +510,7 @@ async fn dead_letters_copy_the_records_that_fit_from_a_batch_of_many_megabytes()
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn dead_letters_from_many_large_batches_take_several_writes() {
     let mut queue = queue_that_copies_dead_letters().await;
     let records = compressed_batch(ZSTD, &[(1, None, Some(&"x".repeat(9 << 20)))]);

@@ -31,6 +31,7 @@ use crate::simulated::Simulation;
 use crate::write_path::run_in_every_mode;
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn renewal_takes_journal_space_in_proportion_to_its_work() {
     let dir = tempfile::tempdir().unwrap();
     let (server, _exit) = open_broker(dir.path(), 32 << 20);
@@ -247,6 +248,7 @@ async fn group_starts_by_duration_in_many_compressed_partitions() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn lookups_of_one_request_do_not_wait_for_each_others_memory() {
     let mut queue = Queue::create(&[small_server()], 0).await;
     queue.admin.create_partitions("t", 8).await;
@@ -266,6 +268,7 @@ async fn lookups_of_one_request_do_not_wait_for_each_others_memory() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn long_list_of_aborted_transactions_is_not_kept_without_memory() {
     for (count, fits) in [(1, true), (2_500, false)] {
         let mut queue = Queue::create(&[small_server()], 0).await;

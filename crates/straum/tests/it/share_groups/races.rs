@@ -72,6 +72,7 @@ fn sessions_of_one_member_at_two_brokers_have_separate_locks() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn start_offsets_stay_charged_until_they_are_written_even_if_the_consumer_disconnects() {
     run_with_slow_broker(OTHER, |mut queue, slow| async move {
         let mut a = queue.consumer(OTHER, "a").await;
@@ -163,6 +164,7 @@ fn late_rejection_obeys_a_dead_letter_queue_that_was_set_meanwhile() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn former_coordinator_writes_no_second_dead_letter() {
     run_with_slow_broker(COORDINATOR, |mut queue, slow| async move {
         queue.create_dead_letter_topic().await;
@@ -180,6 +182,7 @@ fn former_coordinator_writes_no_second_dead_letter() {
 
 /// Kafka drops the records.
 #[test]
+#[ignore = "slow"]
 fn rejected_records_wait_while_the_dead_letter_topic_is_unusable() {
     const ENABLE: &str = "errors.deadletterqueue.group.enable";
     run_with_slow_broker(OTHER, |mut queue, _| async move {

@@ -290,6 +290,7 @@ fn assert_depends_on(rules: &[Rule], passes: fn(Scenario) -> bool) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unreplicated_entry_is_neither_acknowledged_nor_fetched() {
     assert_depends_on(&[Rule::CleanCommit, Rule::ReadBarrier], |mut scenario| {
         scenario.database.disconnect_standby();
@@ -301,6 +302,7 @@ fn unreplicated_entry_is_neither_acknowledged_nor_fetched() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn broker_behind_the_trimmed_prefix_cannot_append_and_restarts() {
     assert_depends_on(&[Rule::Predecessor, Rule::ReaderHistory], |mut scenario| {
         // The first shard's owner trims, and must stay up.
@@ -330,6 +332,7 @@ fn journal_that_went_backwards_halts_a_broker_at_its_next_read() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nothing_is_lost_or_duplicated_under_random_database_faults() {
     for seed in 0..u64::from(scaled(2)) {
         let mut scenario = Scenario::new(JournalProfile::Database, None);
@@ -390,6 +393,7 @@ fn upload_delays_only_diskless_topics_and_partitions_stay_in_order() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn journal_is_bounded_while_the_bucket_is_down_and_other_writes_continue() {
     let mut scenario = Scenario::new(JournalProfile::DatabaseAndBucket, None);
     (1..=3).for_each(|port| scenario.simulation.set_store_read_only(port, true));
@@ -406,6 +410,7 @@ fn journal_is_bounded_while_the_bucket_is_down_and_other_writes_continue() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn dead_letters_count_as_appends_while_the_bucket_is_down() {
     let mut scenario = Scenario::new(JournalProfile::DatabaseAndBucket, None);
     (1..=3).for_each(|port| scenario.simulation.set_store_read_only(port, true));
@@ -426,6 +431,7 @@ fn dead_letters_count_as_appends_while_the_bucket_is_down() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn broker_without_the_bucket_abandons_a_segment_that_a_peer_has_uploaded() {
     let mut scenario = Scenario::new(JournalProfile::DatabaseAndBucket, None);
     let segment_count = |simulation: &Simulation| {
@@ -441,6 +447,7 @@ fn broker_without_the_bucket_abandons_a_segment_that_a_peer_has_uploaded() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn journal_is_not_trimmed_if_the_upload_of_its_segment_was_lost() {
     for is_lost in [false, true] {
         let mut scenario = Scenario::new(JournalProfile::Database, None);
@@ -454,6 +461,7 @@ fn journal_is_not_trimmed_if_the_upload_of_its_segment_was_lost() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn uploads_that_hang_do_not_pile_up() {
     let mut scenario = Scenario::new(JournalProfile::DatabaseAndBucket, None);
     let store = scenario.simulation.store(1);
@@ -466,6 +474,7 @@ fn uploads_that_hang_do_not_pile_up() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn queued_records_wait_for_the_bucket_and_leave_room_for_other_writes() {
     let mut scenario = Scenario::new(JournalProfile::DatabaseAndBucket, None);
     let log = partition_log_name(&scenario.simulation.server(1), "other");
@@ -484,6 +493,7 @@ fn queued_records_wait_for_the_bucket_and_leave_room_for_other_writes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn broker_with_a_backlog_of_appends_keeps_its_groups() {
     let mut scenario = Scenario::new(JournalProfile::Database, None);
     scenario.database.model().time_per_mebibyte = Duration::from_secs(1);

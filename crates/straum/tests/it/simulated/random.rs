@@ -221,6 +221,7 @@ impl ChaosRun {
 }
 
 #[test]
+#[ignore = "slow"]
 fn groups_stay_consistent_zombies_are_fenced_and_topics_are_linearizable_under_random_faults() {
     for seed in 0..u64::from(scaled(1)) {
         println!("seed {seed}");

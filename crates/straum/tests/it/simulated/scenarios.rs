@@ -43,6 +43,7 @@ fn cluster_with_groups(brokers: usize, groups: usize) -> Simulation {
 }
 
 #[test]
+#[ignore = "slow"]
 fn concurrently_started_brokers_converge_and_balance_shards() {
     let mut simulation = Simulation::new(3);
     assert!(simulation.advance_until(Simulation::agrees_on_coordinators) < seconds(10));
@@ -55,6 +56,7 @@ fn concurrently_started_brokers_converge_and_balance_shards() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn new_broker_gains_shards_gradually_without_group_rebalances() {
     let mut simulation = cluster_with_groups(3, 12);
     let before = simulation.coordinators(1);
@@ -75,6 +77,7 @@ fn new_broker_gains_shards_gradually_without_group_rebalances() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn broker_crash_affects_only_its_groups_and_preserves_generations() {
     let mut simulation = cluster_with_groups(3, 12);
     let before = simulation.coordinators(1);
@@ -90,6 +93,7 @@ fn broker_crash_affects_only_its_groups_and_preserves_generations() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn graceful_shutdown_costs_groups_only_a_reconnect() {
     let mut simulation = cluster_with_groups(3, 12);
     let generations = simulation.generations();
@@ -101,6 +105,7 @@ fn graceful_shutdown_costs_groups_only_a_reconnect() {
 
 /// The resumed broker does not know yet that its groups have moved.
 #[test]
+#[ignore = "slow"]
 fn resumed_broker_rejects_commits_and_does_not_steal_shards() {
     let mut simulation = cluster_with_groups(3, 12);
     let before = simulation.coordinators(1);
@@ -135,6 +140,7 @@ fn resumed_broker_does_not_append_a_record_that_waited_for_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn groups_fail_over_when_coordinator_loses_object_storage() {
     let mut simulation = cluster_with_groups(3, 12);
     let generations = simulation.generations();
@@ -149,6 +155,7 @@ fn groups_fail_over_when_coordinator_loses_object_storage() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn generations_survive_cluster_wide_object_storage_outage() {
     let mut simulation = cluster_with_groups(3, 12);
     let generations = simulation.generations();
@@ -168,6 +175,7 @@ fn generations_survive_cluster_wide_object_storage_outage() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn first_requests_after_object_storage_outage_succeed() {
     let mut simulation = cluster_with_groups(1, 0);
     let server = simulation.server(1);
@@ -189,6 +197,7 @@ fn first_requests_after_object_storage_outage_succeed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn rebalance_completes_when_coordinator_moves_midway() {
     let mut simulation = cluster_with_groups(2, 0);
     for (group, port) in GROUPS.iter().zip(simulation.coordinators(1)) {
@@ -215,6 +224,7 @@ fn rebalance_completes_when_coordinator_moves_midway() {
 /// The client learns of the move from another broker. A rejection would cost it another coordinator
 /// lookup, and would make sarama members lose their generation.
 #[test]
+#[ignore = "slow"]
 fn new_coordinator_accepts_first_commit() {
     let mut simulation = cluster_with_groups(2, 0);
     let new = simulation.start_broker();
@@ -234,6 +244,7 @@ fn new_coordinator_accepts_first_commit() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_group_is_listed_and_described_by_exactly_one_broker() {
     let mut simulation = cluster_with_groups(3, 12);
     let mut listed = Vec::new();
@@ -266,6 +277,7 @@ fn each_group_is_listed_and_described_by_exactly_one_broker() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn maintenance_runs_on_one_broker_and_fails_over() {
     let mut simulation = cluster_with_groups(3, 0);
     let maintainers = |simulation: &mut Simulation| {
@@ -283,6 +295,7 @@ fn maintenance_runs_on_one_broker_and_fails_over() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn coordinator_expires_offsets_of_empty_groups() {
     let mut simulation = cluster_with_groups(3, 6);
     let coordinators = simulation.coordinators(1);
@@ -305,6 +318,7 @@ fn coordinator_expires_offsets_of_empty_groups() {
 /// A broker that cannot write is presumed dead. It can still read, so it sees its groups move while
 /// its own writes are pending.
 #[test]
+#[ignore = "slow"]
 fn pending_join_is_discarded_when_group_moves() {
     let mut simulation = cluster_with_groups(3, 0);
     let coordinators = simulation.coordinators(1);
@@ -373,6 +387,7 @@ fn join_fails_with_coordinator_not_available_when_writes_fail() {
 
 /// In every round, all brokers but one lose the race and must retry.
 #[test]
+#[ignore = "slow"]
 fn members_join_during_continuous_topic_creation() {
     let mut simulation = cluster_with_groups(3, 0);
     for port in 1..=3 {

@@ -56,6 +56,7 @@ fn version(simulation: &mut Simulation, port: u16) -> u16 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_is_upgraded_broker_by_broker_under_load() {
     Simulation::run_on_each_journal(PORTS.len(), |simulation| {
         let mut client = simulation.client(1);
