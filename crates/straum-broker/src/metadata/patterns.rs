@@ -260,7 +260,8 @@ mod tests {
         let class: String = ('\0'..='\x7f').step_by(2).filter(|member| *member != '\\').collect();
         let translated = translate(&format!("[{class}]")).unwrap().pattern;
         assert!(expanded_size(&parse(&translated).unwrap()) >= 60);
-        let alternatives = scattered.chars().map(|it| format!(r"[a\x{{{:x}}}]|", u32::from(it)));
+        let code_points = scattered.chars().map(u32::from);
+        let alternatives = code_points.map(|code_point| format!(r"[a\x{{{code_point:x}}}]|"));
         assert!(Matcher::new(&(alternatives.collect::<String>() + "xy")).is_err());
     }
 
