@@ -83,6 +83,8 @@ struct OpenConnection {
 pub async fn serve(mut listener: TcpListener, broker: LocalBroker, options: ConsoleOptions) {
     let ConsoleOptions { listeners, tls, schema_registry } = options;
     let is_loopback = listener.local_addr().is_ok_and(|address| is_loopback(address.ip()));
+    // A web page can reach a plain HTTP port on loopback by DNS rebinding. In that case, `/metrics`
+    // checks the `Host` header against the names of the listeners.
     let host_check_listeners = (is_loopback && tls.is_none()).then(|| listeners.clone());
     let monitoring = super::monitoring::routes(&broker, host_check_listeners);
     let router = monitoring.merge(super::routes(broker, listeners, schema_registry));

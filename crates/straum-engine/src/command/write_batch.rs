@@ -1,8 +1,13 @@
 //! Write batches, and their encoding in a cluster journal.
 //!
 //! ```text
-//! write-batch = (9 conditions (register version){conditions} commands)? command{commands}
+//! write-batch = conditional | command+
+//! conditional = CONDITIONS condition-count condition{condition-count}
+//!               command-count command{command-count}
+//! condition   = register-name version
 //! ```
+//!
+//! `CONDITIONS` is the byte 9, with which no command starts. Counts and versions are varints.
 //!
 //! A write batch without conditions is encoded as just its commands, because its boundaries do not
 //! affect the outcome.
@@ -54,9 +59,12 @@ pub struct WriteBatch {
     has_register_commands: bool,
     has_offset_commands: bool,
     has_share_commands: bool,
-    /// Identifies the sender, for the application's own accounting. The engine ignores it.
+    /// Identifies the sender, for the application's own accounting. The engine ignores it. The
+    /// broker stores a hash of the user, then a hash of the user and the client id.
     pub sender: [u64; 2],
+    /// See [`allow_reserve`](Self::allow_reserve).
     pub(crate) may_use_reserve: bool,
+    /// See [`set_diskless`](Self::set_diskless).
     pub(crate) is_diskless: bool,
     /// The first limit violation. Commands that violate a limit are not encoded.
     rejection: Option<Rejection>,
@@ -173,8 +181,8 @@ impl WriteBatch {
         self.commands().take(commands_to_decode).filter_map(|command| command.target_group())
     }
 
-    /// Returns the logs in which the commands may give a share group more to acquire, in order.
-    /// Decodes nothing if there are no such commands.
+    /// Returns the logs in which the share commands may make records available for a share group to
+    /// acquire, in order. Decodes nothing if there are no such commands.
     pub fn target_share_logs(&self) -> impl Iterator<Item = &str> {
         let commands_to_decode = if self.has_share_commands { self.len } else { 0 };
         self.commands().take(commands_to_decode).filter_map(|command| command.target_share_log())

@@ -24,17 +24,22 @@ pub(crate) async fn handle(
     request: Arc<ShareGroupDescribeRequest>,
 ) -> Result<ShareGroupDescribeResponse, GroupReadError> {
     let ids = distinct(request.group_ids.iter().cloned());
+    // The broker's thread only takes snapshots. They are described and authorized further below.
     let snapshots = call.read_each_in_coordinator(ids, |coordinator, context, id| {
         let snapshot = take_snapshot(coordinator, context, id);
-        let bytes = snapshot
+        let snapshot_bytes = snapshot
             .as_ref()
             .map_or_else(|failure| failure.reason.len(), |group| group.memory_bytes());
-        Owning { value: (id.clone(), snapshot), bytes: 2 * size_of::<DescribedGroup>() + bytes }
+        // Also charge the request for the group's entry in the response, and for its encoding.
+        let entry_bytes = 2 * size_of::<DescribedGroup>();
+        Owning { value: (id.clone(), snapshot), bytes: snapshot_bytes + entry_bytes }
     });
     let snapshots = snapshots.await?;
 
     let image = call.server.broker.image();
-    tokio::task::yield_now().await; // A large request moves to its runtime here.
+    // Big snapshots mark the request as large. Yielding then moves this handler to the runtime for
+    // large requests, so that describing them does not delay small ones.
+    tokio::task::yield_now().await;
     let mut groups = Vec::with_capacity(snapshots.len());
     for Owning { value: (id, snapshot), .. } in snapshots {
         call.reserve(snapshot.as_ref().map_or(0, |group| group.description_bytes(&image))).await?;
@@ -65,16 +70,16 @@ fn take_snapshot(
 ) -> Result<Box<ShareGroupSnapshot>, ApiError> {
     let authorized = context.authorizer(coordinator.broker().image()).authorize_group(id);
     authorized.and_then(|()| validate_group_id(id))?;
-    let group = coordinator.group(id)?;
-    match group.groups.get(id) {
+    let group_context = coordinator.group(id)?;
+    match group_context.groups.get(id) {
         Some(AnyGroup::Share(group)) => Ok(Box::new(group.snapshot())),
-        _ => Err(not_a_share_group(&group, id)),
+        _ => Err(not_a_share_group(&group_context, id)),
     }
 }
 
 impl CoordinatorRequest for ShareGroupDescribeRequest {
     fn group(&self) -> Option<&GroupId> {
-        None
+        None // The request can name several groups, so `take_snapshot` authorizes each.
     }
 
     fn error_response(&self, error: ResponseError) -> ShareGroupDescribeResponse {

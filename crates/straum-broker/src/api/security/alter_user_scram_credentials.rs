@@ -28,7 +28,8 @@ use crate::metadata::credentials::{self, ScramUsers};
 use crate::metadata::image::MetadataImage;
 use crate::metadata::registers;
 
-/// The maximum size of a request's commands, in bytes. Its conditions repeat each name twice more.
+/// The maximum size of a request's commands, in bytes. The write batch can be larger: this excludes
+/// its conditions, which name each user once per SCRAM mechanism.
 const MAX_COMMAND_BYTES: usize = 1 << 20;
 
 /// The change of a user's credential for one mechanism.
@@ -53,6 +54,8 @@ pub(crate) async fn handle(
     });
     let changed = changed.await;
     let outcomes = changed.unwrap_or_else(|error| {
+        // The write as a whole failed. Plan again only to learn which users have an error of their
+        // own. They keep it, and the others get the write's error.
         let (_, validated) = plan_changes(admin.image(), &request, &call.context);
         validated.into_iter().map(|(name, valid)| (name, valid.and(Err(error.clone())))).collect()
     });
@@ -67,7 +70,8 @@ pub(crate) async fn handle(
     Ok(AlterUserScramCredentialsResponse::default().with_results(results.collect()))
 }
 
-/// Starts an audit event for each user. A user with several changes is rejected.
+/// Starts one audit event per user, which describes the user's first change. One is enough, because
+/// `plan_changes` rejects a user with several changes.
 fn start_audits<'a>(
     call: &ApiCall,
     request: &'a AlterUserScramCredentialsRequest,
@@ -106,6 +110,7 @@ fn plan_changes<'a>(
         return (batch, names.into_iter().map(|name| (name, Err(ApiError::from(error)))).collect());
     }
     if !request.upsertions.is_empty() {
+        // An upsertion that is applied late must not undo a deletion that came in between.
         image.require_no_revocation(&mut batch);
     }
 
@@ -126,11 +131,13 @@ fn plan_changes<'a>(
         changes.insert(name, change);
     }
 
+    // Removing each entry yields every user once, in the order of the request.
     let mut results = Vec::new();
     for (name, change) in user_names(request).filter_map(|name| changes.remove_entry(name)) {
         let result = change.map(|CredentialChange { scram, credential }| {
             let register = credentials::register_name(scram, name);
-            // The user's id comes from either credential, so neither may change meanwhile.
+            // A user's credentials share one id, which tells it from a deleted user of the same
+            // name. A new credential copies the id from any of them, so none may change meanwhile.
             for scram in ScramMechanism::ALL {
                 let register = credentials::register_name(scram, name);
                 batch.require_version(&register, users.credential_version(scram, name));
@@ -143,6 +150,7 @@ fn plan_changes<'a>(
                 }
                 None => batch.extend([
                     registers::delete_register(&register),
+                    // Raises the version that `require_no_revocation` checks.
                     registers::set_register(registers::REVOCATIONS, b""),
                 ]),
             }

@@ -214,7 +214,7 @@ impl ConsumerGroup {
         {
             return true;
         }
-        if state.has_target {
+        if state.has_all_of_target {
             return false;
         }
         let missing = state.target.split(&state.assigned).outside;

@@ -13,10 +13,10 @@ pub(super) type ConsumerMember = Member<ConsumerState>;
 /// Whether the target assignment covers a member's subscription.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum SubscriptionStatus {
-    /// No job has included the subscription yet.
+    /// No computation of the target assignment has included the subscription yet.
     #[default]
     New,
-    /// The job that is running includes the subscription.
+    /// The computation that is running includes the subscription.
     Planning,
     /// The target assignment covers the subscription.
     Planned,
@@ -29,6 +29,7 @@ pub(super) enum SubscriptionStatus {
 pub(in crate::groups) struct ConsumerState {
     /// The member epoch: the group epoch that the member has reached.
     pub(super) epoch: i32,
+    /// The member epoch before `epoch`, which a member that missed a response still sends.
     pub(super) previous_epoch: i32,
     /// The partitions that the member may consume.
     pub(super) assigned: PartitionSet,
@@ -37,7 +38,7 @@ pub(in crate::groups) struct ConsumerState {
     /// The member's target assignment.
     pub(super) target: PartitionSet,
     /// Whether `assigned` is known to equal `target`.
-    pub(super) has_target: bool,
+    pub(super) has_all_of_target: bool,
     pub(super) status: SubscriptionStatus,
     /// The deadline for revoking partitions.
     pub(super) revocation_deadline_ms: Option<u64>,
@@ -61,13 +62,14 @@ impl MemberState for ConsumerState {
         let epoch = reader.i32()?;
         let previous_epoch = reader.i32()?;
         let pending_revocation = reader.partitions()?;
+        let assigned = reader.partitions()?;
         Some(Self {
             previous_epoch,
             has_left_temporarily,
             revocation_deadline_ms: (!pending_revocation.is_empty())
                 .then_some(now_ms + info.rebalance_timeout_ms),
             pending_revocation,
-            ..Self::settled(epoch, reader.partitions()?)
+            ..Self::settled(epoch, assigned)
         })
     }
 
@@ -75,8 +77,9 @@ impl MemberState for ConsumerState {
     fn memory_bytes(&self) -> usize {
         let held = self.assigned.ranges().len() + self.pending_revocation.ranges().len();
         let target = self.target.ranges().len();
-        // The held ranges are kept twice: here and in the register.
-        let ranges = target + 2 * held.max(target).max(1);
+        let peak_held = held.max(target).max(1);
+        // The held ranges are kept twice: here and in the member's register.
+        let ranges = target + 2 * peak_held;
         allocated_bytes(ranges * size_of::<PartitionRange>())
     }
 }
@@ -86,7 +89,7 @@ impl ConsumerState {
     pub(super) fn settled(epoch: i32, assigned: PartitionSet) -> Self {
         let target = assigned.without_epochs();
         let status = SubscriptionStatus::Planned;
-        Self { epoch, assigned, target, has_target: true, status, ..Self::default() }
+        Self { epoch, assigned, target, has_all_of_target: true, status, ..Self::default() }
     }
 
     /// Returns whether a heartbeat in `epoch` must be rejected. `owned` has the partitions that the
@@ -102,16 +105,18 @@ impl ConsumerState {
             let is_assigned = |partition| self.assigned.contains(partition);
             epoch == self.previous_epoch && owned.is_some_and(|mut owned| owned.all(is_assigned))
         };
-        self.has_left_temporarily || epoch != self.epoch && !has_lost_response()
+        self.has_left_temporarily || (epoch != self.epoch && !has_lost_response())
     }
 
-    /// Returns whether the member holds no partition outside its target assignment.
+    /// Returns whether the member is in `epoch` and has nothing left to revoke. It then holds no
+    /// partition outside its target assignment, but may still lack some of it.
     pub(super) fn has_reached_epoch(&self, epoch: i32) -> bool {
         self.epoch == epoch && self.pending_revocation.is_empty()
     }
 
+    /// Returns whether the member is in `epoch` and holds exactly its target assignment.
     pub(super) fn has_reached_target(&self, epoch: i32) -> bool {
-        self.has_reached_epoch(epoch) && self.has_target
+        self.has_reached_epoch(epoch) && self.has_all_of_target
     }
 }
 
@@ -126,6 +131,9 @@ impl ConsumerMember {
     /// Moves the member toward its target assignment. It first revokes partitions, until it no
     /// longer `may_own` any of them. Then it receives new partitions, except those that other
     /// members still hold. Returns whether its assignment has changed.
+    ///
+    /// `may_own` tells whether the client may still own any partition of a set: its request reports
+    /// one of them as owned, or omits the report.
     pub(super) fn reconcile(
         &mut self,
         epoch: i32,
@@ -156,13 +164,14 @@ impl ConsumerMember {
         let old_bytes = state.memory_bytes();
         state.assigned.extend(&free, epoch);
         if !allowance.admits(old_bytes, state.memory_bytes(), Growth::ExistingMember) {
-            // Giving all partitions the same epoch saves memory, because adjacent ranges then
-            // merge. The price is that an offset commit in flight has to be retried.
+            // Each range records the epoch in which it was assigned, and only adjacent ranges of
+            // one epoch merge. Giving all of them the new epoch therefore saves memory. The price
+            // is that an offset commit in flight, which has an older epoch, has to be retried.
             let all = std::mem::take(&mut state.assigned);
             state.assigned.extend(&all, epoch);
         }
 
-        state.has_target = withheld.is_empty();
+        state.has_all_of_target = withheld.is_empty();
         if state.epoch != epoch {
             state.previous_epoch = std::mem::replace(&mut state.epoch, epoch);
         }

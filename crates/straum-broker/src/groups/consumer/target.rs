@@ -285,7 +285,7 @@ impl ConsumerGroup {
             let target = plan.targets.remove(&member.serial).unwrap_or_default();
             if target != member.state.target {
                 member.state.target = target;
-                member.state.has_target = false;
+                member.state.has_all_of_target = false;
                 has_changed = true;
             }
         }
