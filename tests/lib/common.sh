@@ -190,6 +190,23 @@ stop_broker() {
   exit "$status"
 }
 
+# Calls the script's `test_client CLIENT` for each of $clients, and fails if any client has failed.
+# A client also fails if the broker closes a connection, which most clients hide by retrying.
+test_each_client() {
+  local client began outcome log_lines log=/dev/null failed=0
+  [ -z "${data:-}" ] || log=$data.log
+  for client in "${clients[@]}"; do
+    echo "$client"
+    began=$SECONDS outcome=ok log_lines=$(wc -l < "$log")
+    test_client "$client" & # On the left of `||`, the function would ignore `set -e`.
+    wait $! || outcome=failed
+    ! tail -n "+$((log_lines + 1))" "$log" | grep "closing connection" || outcome=failed
+    echo "$client: $outcome in $((SECONDS - began)) s"
+    [ "$outcome" = ok ] || failed=1
+  done
+  return "$failed"
+}
+
 # Auto-creates a topic, with the broker's defaults, by requesting its metadata.
 create_topic() { until kcat -L -b "$bootstrap" -t "$1" | grep -q ' with [1-9]'; do sleep 0.1; done; }
 

@@ -3,6 +3,7 @@
 package records
 
 import (
+	"bufio"
 	"bytes"
 	"crypto/tls"
 	"crypto/x509"
@@ -120,6 +121,30 @@ func Show(offset int64, time time.Time, key, value []byte, header string) bool {
 	}
 	fmt.Printf("%d|%d|%s|%s|%s\n", offset, time.UnixMilli(), text(key), text(value), header)
 	return string(key) != "end"
+}
+
+// ReadBacklog yields the key and the value of each line on the stdin of a backlog driver.
+func ReadBacklog(yield func(key, value []byte) bool) {
+	lines := bufio.NewScanner(os.Stdin)
+	for lines.Scan() {
+		key, value, _ := bytes.Cut(bytes.Clone(lines.Bytes()), []byte(" "))
+		if !yield(key, value) {
+			return
+		}
+	}
+	Must(lines.Err())
+}
+
+// ShowBacklog prints a record in the format of the backlog drivers.
+func ShowBacklog(partition int32, key, value []byte) {
+	fmt.Printf("%d %s %s\n", partition, key, value)
+}
+
+// IntArgument parses the command-line argument at an index.
+func IntArgument(index int) int {
+	number, err := strconv.Atoi(os.Args[index])
+	Must(err)
+	return number
 }
 
 // Must exits if err is not nil.

@@ -1,8 +1,12 @@
 // The numbered records that every client produces and verifies. tests/README.md specifies them.
 
 import { readFileSync } from 'node:fs'
+import { createInterface } from 'node:readline'
 
 export const PARTITIONS = 3
+
+// A request of 50 MB, in which each partition's batch is about half of the default `max.message.bytes`.
+const MAX_BACKLOG_CHUNK_RECORDS = 5000
 
 // Returns the version of an installed package.
 export function version(name) {
@@ -76,6 +80,28 @@ export function show({ offset, timestamp, key, value, headers }) {
   const text = entries.map(([name, value]) => `${name}=${value}`)
   console.log([offset, timestamp, key ?? 'NULL', value ?? 'NULL', ...text].join('|'))
   return `${key}` !== 'end'
+}
+
+// Yields the records that have arrived on the stdin of a `backlog` driver since the last chunk.
+// These clients have no buffer, and send each call as one request.
+export async function* readBacklog() {
+  const waiting = []
+  let isOpen = true
+  const lines = createInterface({ input: process.stdin })
+  lines.on('line', line => {
+    const [key, value] = line.split(' ')
+    waiting.push({ key, value })
+  })
+  lines.on('close', () => (isOpen = false))
+  while (isOpen || waiting.length > 0) {
+    if (waiting.length > 0) yield waiting.splice(0, MAX_BACKLOG_CHUNK_RECORDS)
+    else await new Promise(resolve => setTimeout(resolve, 10))
+  }
+}
+
+// Prints a record in the format of the `backlog` drivers.
+export function showBacklog(partition, { key, value }) {
+  console.log(`${partition} ${key} ${value}`)
 }
 
 export function expect(label, actual, expected) {

@@ -84,6 +84,16 @@ def show(offset, timestamp, key, value, headers):
     return key != "end"
 
 
+def read_backlog():
+    """Yields the key and the value of each line on the stdin of a `backlog` driver."""
+    return (line.split() for line in sys.stdin.buffer)
+
+
+def show_backlog(partition, key, value):
+    """Prints a record in the format of the `backlog` drivers."""
+    sys.stdout.buffer.write(b"%d %s %s\n" % (partition, key, value))
+
+
 def expect(label, actual, expected):
     if actual != expected:
         fail(f"{label}: expected {expected}, got {actual}")
