@@ -1,5 +1,5 @@
 //! The audit log: failed authentications, denied requests and admin changes, as events with the
-//! target [`TARGET`]. See `docs/security/audit-log.md`.
+//! target [`AUDIT_TARGET`]. See `docs/security/audit-log.md`.
 //!
 //! Values come from clients, so they are truncated, and logged as strings, which both log formats
 //! quote and escape. Callers never pass a password, a token or a credential.
@@ -17,11 +17,9 @@ use straum_protocol::acl::Operation;
 use straum_protocol::names::{MAX_TOPIC_NAME_BYTES, api_name, error_name};
 use tracing::{Level, event};
 
+use crate::logging::AUDIT_TARGET;
 use crate::metadata::acls::Resource;
 use crate::metadata::clients::Client;
-
-/// The `tracing` target of audit events.
-pub const TARGET: &str = "audit";
 
 /// The period to which the rate limits apply.
 const WINDOW: Duration = Duration::from_mins(1);
@@ -147,7 +145,7 @@ macro_rules! log_event {
         let Actor { principal, host } = actor;
         let details = Some(details.as_str()).filter(|details| !details.is_empty());
         event!(
-            target: TARGET,
+            target: AUDIT_TARGET,
             $level,
             audit = $kind,
             principal,
@@ -368,7 +366,7 @@ pub fn report_suppressed() {
     for (Actor { principal, host }, count) in window.into_suppressed() {
         let audit = "suppressed";
         event!(
-            target: TARGET,
+            target: AUDIT_TARGET,
             Level::INFO,
             audit,
             principal,

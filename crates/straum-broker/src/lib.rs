@@ -16,6 +16,7 @@ pub mod cluster;
 pub mod groups;
 pub mod limits;
 pub mod local;
+pub mod logging;
 pub mod metadata;
 pub mod metrics;
 pub mod net;

@@ -19,6 +19,7 @@ use crate::broker::handle::BrokerHandle;
 use crate::broker::jobs::RequestScope;
 use crate::limits::Limits;
 use crate::limits::per_user::FairLock;
+use crate::logging::LogFilter;
 use crate::metrics::Metrics;
 
 /// How long shutdown waits for clients to read their responses and for the broker to deregister.
@@ -33,6 +34,8 @@ pub struct ServerState {
     pub metrics: Metrics,
     /// Whether `/metrics` has series per partition.
     pub has_partition_metrics: bool,
+    /// The log levels. They affect the log only if the process has installed this filter.
+    pub log_filter: LogFilter,
     /// The samples for the console's charts.
     pub activity: Activity,
     /// The limits on memory and connections.
@@ -74,6 +77,7 @@ impl ServerState {
             broker,
             metrics,
             has_partition_metrics: true,
+            log_filter: LogFilter::default(),
             remote_prefetcher: RemotePrefetcher::default(),
             is_stopping: watch::Sender::new(false),
             has_left: watch::Sender::new(false),

@@ -1,4 +1,5 @@
-//! The broker's log: its format, and a rate limit on repeated warnings and errors.
+//! The broker's log: its format, and a rate limit on repeated warnings and errors. [`LogFilter`]
+//! decides which events are logged.
 //!
 //! Clients can trigger warnings at will, for example one per retry while the disk is full, and the
 //! log may be on that same disk.
@@ -10,16 +11,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use straum_broker::audit;
+use straum_broker::logging::{AUDIT_TARGET, LogFilter};
 use straum_broker::metrics::warnings::{DROPPED_LINES, RecentWarningsLayer};
 use tracing::callsite::Identifier;
 use tracing::field::Field;
-use tracing::level_filters::LevelFilter;
-use tracing::{Event, Level, Subscriber};
+use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_appender::non_blocking::{NonBlocking, WorkerGuard};
 use tracing_subscriber::Layer;
 use tracing_subscriber::field::MakeExt;
 use tracing_subscriber::fmt::format::{Writer, debug_fn};
+use tracing_subscriber::fmt::writer::{MakeWriter, MakeWriterExt};
 use tracing_subscriber::layer::{Context, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
@@ -40,21 +41,41 @@ const MAX_QUEUED_BYTES: usize = 4 * 1024 * 1024;
 
 /// Starts logging to stderr from a background thread. If stderr is not drained fast enough, lines
 /// are dropped instead of blocking the broker. Dropping the guard flushes the log.
-pub(super) fn init(settings: &Settings) -> WorkerGuard {
+pub(super) fn init(settings: &Settings, filter: LogFilter) -> WorkerGuard {
     let (queue, guard) = LogQueue::start(io::stderr());
-    let format = tracing_subscriber::fmt()
-        .with_max_level(settings.log_level.parse().unwrap_or(LevelFilter::INFO))
-        .with_writer(move || queue.clone())
-        .with_ansi(io::stderr().is_terminal())
+    let format = match &*settings.log_format {
+        "json" => LogFormat::Json,
+        _ => LogFormat::Text { has_colors: io::stderr().is_terminal() },
+    };
+    subscriber(format, filter, move || queue.clone()).init();
+    guard
+}
+
+#[derive(Clone, Copy)]
+enum LogFormat {
+    Text { has_colors: bool },
+    Json,
+}
+
+fn subscriber(
+    format: LogFormat,
+    filter: LogFilter,
+    output: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
+) -> impl Subscriber + Send + Sync {
+    let subscriber = tracing_subscriber::registry().with(filter.clone());
+    // As a layer, the filter passes all warnings and errors, because the console shows them.
+    let output = output.with_filter(move |metadata: &Metadata<'_>| filter.is_logged(metadata));
+    let lines = tracing_subscriber::fmt::layer()
+        .with_writer(output)
         .with_target(false)
         .log_internal_errors(false);
-    if settings.log_format == "json" {
-        format.json().finish().with(RecentWarningsLayer).with(RateLimitLayer::default()).init();
-    } else {
-        let format = format.fmt_fields(debug_fn(write_field).delimited(" "));
-        format.finish().with(RecentWarningsLayer).with(RateLimitLayer::default()).init();
-    }
-    guard
+    let lines = match format {
+        LogFormat::Text { has_colors } => {
+            lines.with_ansi(has_colors).fmt_fields(debug_fn(write_field).delimited(" ")).boxed()
+        }
+        LogFormat::Json => lines.json().boxed(),
+    };
+    subscriber.with(lines).with(RecentWarningsLayer).with(RateLimitLayer::default())
 }
 
 /// Passes lines to the background thread, and drops those beyond [`MAX_QUEUED_BYTES`].
@@ -157,11 +178,9 @@ impl RateWindow {
 impl<S: Subscriber> Layer<S> for RateLimitLayer {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         if *event.metadata().level() > Level::WARN {
-            // object_store logs each of its own retries at INFO.
-            return !event.metadata().target().starts_with("object_store")
-                || LevelFilter::current() > LevelFilter::INFO;
+            return true;
         }
-        if event.metadata().target() == audit::TARGET {
+        if event.metadata().target() == AUDIT_TARGET {
             return true; // The audit log has its own limit for each client.
         }
         let now = Instant::now();
@@ -184,7 +203,68 @@ impl<S: Subscriber> Layer<S> for RateLimitLayer {
 mod tests {
     use std::io::Read;
 
+    use straum_broker::logging::{LevelChange, Logger};
+    use tracing::level_filters::LevelFilter;
+
     use super::*;
+
+    const TEXT: LogFormat = LogFormat::Text { has_colors: false };
+
+    /// Returns the lines that `run` logs.
+    fn capture(format: LogFormat, directives: &str, run: impl FnOnce(&LogFilter)) -> Vec<String> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let filter = LogFilter::new(directives.parse().unwrap());
+        let subscriber = subscriber(format, filter.clone(), file.reopen().unwrap());
+        tracing::subscriber::with_default(subscriber, || run(&filter));
+        std::fs::read_to_string(file).unwrap().lines().map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn libraries_log_only_warnings_and_errors() {
+        let lines = capture(TEXT, "trace", |_| {
+            tracing::debug!(target: "tokio_postgres::query", "parameters");
+            tracing::info!(target: "object_store::client", "response");
+            tracing::warn!(target: "object_store::client", "warning");
+            tracing::trace!(target: "straum_storage", "detail");
+        });
+        let messages: Vec<_> = lines.iter().filter_map(|line| line.rsplit(' ').next()).collect();
+        assert_eq!(messages, ["warning", "detail"]);
+    }
+
+    #[test]
+    fn level_off_disables_neither_audit_events_nor_the_warnings_of_the_console() {
+        let lines = capture(TEXT, "off", |_| {
+            assert!(tracing::enabled!(Level::WARN));
+            tracing::error!("failed");
+            tracing::info!(target: AUDIT_TARGET, "audited");
+        });
+        assert!(matches!(&lines[..], [line] if line.ends_with("audited")), "{lines:?}");
+    }
+
+    #[test]
+    fn spans_appear_in_both_formats() {
+        let log_in_span = |_: &LogFilter| {
+            let span = tracing::debug_span!("request", client_id = "a\nb");
+            span.in_scope(|| tracing::debug!("completed"));
+        };
+        let text = capture(TEXT, "debug", log_in_span).concat();
+        assert!(text.ends_with(r#"request{client_id="a\nb"}: completed"#), "{text}");
+        let json = capture(LogFormat::Json, "debug", log_in_span).concat();
+        assert!(json.contains(r#""spans":[{"client_id":"a\nb","name":"request"}]"#), "{json}");
+    }
+
+    #[test]
+    fn change_of_level_updates_what_tracing_caches() {
+        let lines = capture(TEXT, "info", |filter| {
+            for level in [LevelFilter::INFO, LevelFilter::DEBUG, LevelFilter::INFO] {
+                filter.change(&[LevelChange { logger: Logger::ROOT, level: Some(level) }]);
+                tracing::debug!(%level, "detail");
+                let stack = subscriber(TEXT, filter.clone(), io::sink);
+                assert_eq!(stack.max_level_hint(), Some(level));
+            }
+        });
+        assert!(matches!(&lines[..], [line] if line.ends_with("level=debug")), "{lines:?}");
+    }
 
     #[test]
     fn field_values_are_escaped_and_truncated() {

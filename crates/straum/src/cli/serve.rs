@@ -20,6 +20,7 @@ use straum_broker::limits::memory::{
     CONNECTION_BYTES, HEAP_CHECK_INTERVAL, MemoryBudget, READ_THREAD_BYTES, TLS_CONNECTION_BYTES,
 };
 use straum_broker::local::LocalBroker;
+use straum_broker::logging::LogFilter;
 use straum_broker::metadata::acls::AclOptions;
 use straum_broker::metadata::cluster_version::SupportedVersions;
 use straum_broker::metadata::config_defs::CLEANER_ENABLE;
@@ -81,9 +82,10 @@ const MAX_START_ATTEMPTS: u32 = 5;
 pub(super) fn run(settings: &Settings, heap_bytes: fn() -> usize) -> ExitCode {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     super::allocator::configure(settings.memory().total_bytes);
-    let log_guard = logging::init(settings);
+    let log_filter = LogFilter::new(settings.log_level.clone());
+    let log_guard = logging::init(settings, log_filter.clone());
     info!(version = %env!("CARGO_PKG_VERSION"), "starting Straum");
-    match start_and_serve(settings, heap_bytes) {
+    match start_and_serve(settings, log_filter, heap_bytes) {
         Ok(()) => {
             info!("shutdown complete");
             ExitCode::SUCCESS
@@ -113,7 +115,11 @@ fn restart() -> io::Error {
     command.arg0(name).args(arguments).env("STRAUM_SERVER_EXISTING", "true").exec()
 }
 
-fn start_and_serve(settings: &Settings, heap_bytes: fn() -> usize) -> Result<(), ServeError> {
+fn start_and_serve(
+    settings: &Settings,
+    log_filter: LogFilter,
+    heap_bytes: fn() -> usize,
+) -> Result<(), ServeError> {
     let memory = settings.memory();
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     super::allocator::start_trimming(memory.total_bytes)?;
@@ -153,6 +159,7 @@ fn start_and_serve(settings: &Settings, heap_bytes: fn() -> usize) -> Result<(),
 
     let mut server = ServerState::new(broker, metrics, max_connections);
     limit_heap(settings, memory, &server, heap_bytes)?;
+    server.log_filter = log_filter;
     server.has_partition_metrics = settings.partition_metrics;
     server.large_requests = Some(large_requests.handle().clone());
     if settings.oauth_keys.is_some() {

@@ -11,6 +11,7 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgAction, ArgMatches, Args, FromArgMatches};
 use straum_broker::limits::allotments::{MIN_MEMORY_BYTES, MemoryAllotments};
+use straum_broker::logging::LogLevels;
 use straum_broker::metadata::cluster_name;
 use straum_broker::metadata::security_protocol::{SecurityProtocol, UnknownSecurityProtocol};
 use straum_broker::net::principal_mapping::PrincipalMapping;
@@ -24,8 +25,8 @@ use super::config_options::ConfigOptions;
 const ENVIRONMENT_PREFIX: &str = "STRAUM_SERVER_";
 
 /// The settings whose single value may contain commas, as a URL with several hosts does.
-const SETTINGS_WITH_COMMAS: [&str; 4] =
-    ["store", "journal", "schema-registry", "ssl-principal-mapping-rules"];
+const SETTINGS_WITH_COMMAS: [&str; 5] =
+    ["store", "journal", "log-level", "schema-registry", "ssl-principal-mapping-rules"];
 
 /// The default of `--linger` for object storage, which bills each request.
 const DEFAULT_LINGER_MS: u64 = 100;
@@ -352,15 +353,17 @@ pub struct Settings {
     )]
     pub(super) partition_metrics: bool,
 
-    /// Minimum log level. Logs go to stderr.
-    #[arg(
-        long,
-        value_name = "LEVEL",
-        default_value = "info",
-        value_parser = ["off", "error", "warn", "info", "debug"],
-        help_heading = "Monitoring"
-    )]
-    pub(super) log_level: String,
+    /// Minimum log level, for the whole log or by logger. Logs go to stderr.
+    ///
+    /// The levels are `off`, `error`, `warn`, `info`, `debug` and `trace`. Add `LOGGER=LEVEL` for a
+    /// part of the broker, as in `info,straum_broker.groups=debug`; `::` can replace the dot. At
+    /// `debug`, `straum_broker.requests` logs each request, and `straum_broker.transactions` each
+    /// step of a transaction. Audit events are logged at any level.
+    ///
+    /// `kafka-configs --broker-logger ID` lists all loggers, and changes their levels on a running
+    /// broker.
+    #[arg(long, value_name = "LEVELS", default_value = "info", help_heading = "Monitoring")]
+    pub(super) log_level: LogLevels,
 
     /// Log format.
     #[arg(
