@@ -2,6 +2,7 @@
 
 pub(super) mod alter_client_quotas;
 pub(super) mod alter_configs;
+mod broker_logger;
 pub(super) mod describe_client_quotas;
 pub(super) mod describe_configs;
 pub(super) mod incremental_alter_configs;

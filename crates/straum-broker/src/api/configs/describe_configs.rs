@@ -9,9 +9,9 @@ use kafka_protocol::messages::describe_configs_response::{
 };
 use kafka_protocol::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
 use kafka_protocol::protocol::StrBytes;
-use tracing::level_filters::LevelFilter;
 
 use crate::api::call::{ApiCall, CloseConnection, RequestContext};
+use crate::api::configs::broker_logger;
 use crate::api::configs::resources::{
     BROKER_LOGGER_RESOURCE, BROKER_RESOURCE, CLIENT_METRICS_RESOURCE, GROUP_RESOURCE,
     TOPIC_RESOURCE, authorize_group_resource, config_source_code, unsupported_resource_error,
@@ -27,9 +27,6 @@ use crate::metadata::group_configs::GroupConfigs;
 
 /// Kafka's config source for the dynamic configs of one broker.
 const PER_BROKER_CONFIG_SOURCE: i8 = 2;
-
-/// Kafka's config source for log levels.
-const LOGGER_CONFIG_SOURCE: i8 = 6;
 
 /// Kafka's config type for strings.
 const STRING_CONFIG_TYPE: i8 = 2;
@@ -59,6 +56,7 @@ pub(crate) async fn handle(
         keys.sort_unstable();
     }
 
+    let log_filter = call.server.log_filter.clone();
     let describe = move |broker: &Broker,
                          context: &RequestContext,
                          resource: &DescribeConfigsResource| {
@@ -79,7 +77,7 @@ pub(crate) async fn handle(
             .collect();
         match resolved {
             ConfigResource::Broker(_) => configs.extend(broker_identity_configs(broker, context)),
-            ConfigResource::BrokerLogger => configs.push(root_logger_config()),
+            ConfigResource::BrokerLogger => configs.extend(broker_logger::describe(&log_filter)),
             _ => {}
         }
         if let Some(keys) = resource.configuration_keys.as_ref().filter(|keys| !keys.is_empty()) {
@@ -112,7 +110,8 @@ fn resolve_resource<'a>(
         }
         BROKER_LOGGER_RESOURCE => {
             authorizer.authorize_cluster()?;
-            validate_broker_id(broker.node_id(), name).map(|()| ConfigResource::BrokerLogger)
+            broker_logger::validate_resource_name(broker.node_id(), name)?;
+            Ok(ConfigResource::BrokerLogger)
         }
         CLIENT_METRICS_RESOURCE => {
             authorizer.authorize_cluster()?;
@@ -189,16 +188,6 @@ fn describe_config(
     described.documentation =
         request.include_documentation.then(|| to_wire_string(&def.effect.documentation()));
     Some(described)
-}
-
-/// Returns the level of the broker's only logger (KIP-412).
-fn root_logger_config() -> DescribeConfigsResourceResult {
-    DescribeConfigsResourceResult::default()
-        .with_name(StrBytes::from_static_str("root"))
-        .with_value(Some(to_wire_string(&LevelFilter::current().to_string().to_uppercase())))
-        .with_read_only(true)
-        .with_config_source(LOGGER_CONFIG_SOURCE)
-        .with_config_type(STRING_CONFIG_TYPE)
 }
 
 /// Returns the read-only configs that identify this broker: its id, listener and data directory.

@@ -1,5 +1,5 @@
-//! `IncrementalAlterConfigs`: changes individual topic, group or cluster-wide broker configs. The
-//! changes to one resource are atomic.
+//! `IncrementalAlterConfigs`: changes individual topic, group or cluster-wide broker configs, or
+//! log levels. The changes to one resource are atomic.
 
 use std::sync::Arc;
 
@@ -9,9 +9,10 @@ use kafka_protocol::messages::incremental_alter_configs_response::AlterConfigsRe
 use kafka_protocol::messages::{IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse};
 use straum_engine::WriteBatch;
 
+use super::broker_logger;
 use super::resources::{
-    BROKER_RESOURCE, GROUP_RESOURCE, TOPIC_RESOURCE, authorize_group_resource,
-    unsupported_resource_error, validate_broker_id,
+    BROKER_LOGGER_RESOURCE, BROKER_RESOURCE, GROUP_RESOURCE, TOPIC_RESOURCE,
+    authorize_group_resource, unsupported_resource_error, validate_broker_id,
 };
 use crate::api::admin::{self, AdminOperation, MAX_TIMEOUT_MS, run_concurrently};
 use crate::api::call::{ApiCall, CloseConnection};
@@ -19,6 +20,7 @@ use crate::api::duplicates::find_duplicates;
 use crate::api::errors::{ApiError, ErrorFields};
 use crate::audit::{self, AuditedChange};
 use crate::broker::Broker;
+use crate::logging::Logger;
 use crate::metadata::acls::Resource;
 use crate::metadata::cluster_name::{self, CLUSTER_NAME_CONFIG};
 use crate::metadata::config_defs::{CONFIG_DEFS, ConfigDef};
@@ -132,7 +134,7 @@ pub(crate) async fn alter_configs(
                 let reason = "duplicate resource in request";
                 return Err(ApiError::new(ResponseError::InvalidRequest, reason));
             }
-            let mut batch = plan_alteration(call, image, node_id, alteration)?;
+            let mut batch = plan_alteration(call, image, node_id, alteration, validate_only)?;
             if alteration.may_use_reserve() {
                 batch.allow_reserve();
             }
@@ -175,12 +177,13 @@ fn abbreviate(value: &str) -> String {
 /// Describes a config change for the audit log. No known config is a secret, but an unknown one,
 /// such as `ssl.keystore.password`, may be.
 pub(crate) fn describe_change(name: &str, change: ConfigChange<'_>) -> String {
-    let is_known = |def: &ConfigDef| [def.topic, def.group, def.broker].contains(&Some(name));
+    let has_name = |def: &ConfigDef| [def.topic, def.group, def.broker].contains(&Some(name));
+    let is_known = name == CLUSTER_NAME_CONFIG
+        || CONFIG_DEFS.iter().any(has_name)
+        || name.parse::<Logger>().is_ok();
     match change {
         ConfigChange::Reset => format!("{name}=(default)"),
-        _ if name != CLUSTER_NAME_CONFIG && !CONFIG_DEFS.iter().any(is_known) => {
-            format!("{name}=(hidden)")
-        }
+        _ if !is_known => format!("{name}=(hidden)"),
         ConfigChange::Set(value) => format!("{name}={}", abbreviate(value)),
         ConfigChange::Append(items) => format!("{name}+={}", abbreviate(items)),
         ConfigChange::Subtract(items) => format!("{name}-={}", abbreviate(items)),
@@ -192,6 +195,7 @@ fn plan_alteration(
     image: &MetadataImage,
     node_id: i32,
     alteration: &ConfigAlteration<'_>,
+    validate_only: bool,
 ) -> Result<WriteBatch, ApiError> {
     let authorizer = call.context.authorizer(image);
     let changes = alteration.changes.as_ref().map_err(Clone::clone)?;
@@ -221,6 +225,13 @@ fn plan_alteration(
         GROUP_RESOURCE => {
             authorize_group_resource(&authorizer, name)?;
             plan_group_configs(image, name, changes, alteration.resets_others)
+        }
+        // Log levels are not in the journal, so they change here, and nothing is written.
+        BROKER_LOGGER_RESOURCE if !alteration.resets_others => {
+            authorizer.authorize_cluster()?;
+            broker_logger::validate_resource_name(node_id, name)?;
+            broker_logger::alter(&call.server.log_filter, changes, validate_only)?;
+            Ok(WriteBatch::default())
         }
         other => return Err(unsupported_resource_error(other)),
     };

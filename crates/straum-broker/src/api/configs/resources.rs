@@ -44,7 +44,7 @@ pub(crate) fn validate_broker_id(node_id: i32, name: &str) -> Result<(), ApiErro
 /// Returns the error for a resource type that has no configs to set.
 pub(crate) fn unsupported_resource_error(resource_type: i8) -> ApiError {
     let reason = match resource_type {
-        BROKER_LOGGER_RESOURCE => "the log level cannot be changed at runtime: use --log-level",
+        BROKER_LOGGER_RESOURCE => "AlterConfigs cannot change loggers: use IncrementalAlterConfigs",
         CLIENT_METRICS_RESOURCE => "client telemetry (KIP-714) is not supported",
         _ => "unknown resource type",
     };
