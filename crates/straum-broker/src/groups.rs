@@ -14,6 +14,7 @@ mod multipart_values;
 pub mod offsets;
 pub mod partitions;
 pub mod planner;
+mod rebalance_log;
 pub mod share;
 pub mod stored;
 mod table;

@@ -27,6 +27,7 @@ use uuid::Uuid;
 use super::lag::Assignments;
 use super::member::{MemberInfo, Members, Upserted};
 use super::memory::{Allowance, Growth};
+use super::rebalance_log::{Change, Reason};
 use super::stored::{RegisterChange, StoredGroup, StoredMember};
 use super::{
     DelayedResponse, Group, MAX_MEMBERS, OffsetCommitter, copy_str, most_frequent, ready_response,
@@ -205,9 +206,22 @@ impl ClassicGroup {
             _ => {}
         }
 
+        let reason = if is_new {
+            Reason::Joined
+        } else if is_static_rejoin {
+            Reason::StaticMemberRestarted
+        } else if has_changed {
+            Reason::SubscriptionChanged
+        } else if id == self.leader {
+            Reason::LeaderRejoined
+        } else {
+            Reason::Rejoined
+        };
         let (sender, response) = oneshot::channel();
         if let Some(member) = self.members.get_mut(&id) {
             member.state.awaiting_join = Some(sender);
+            let change = member.info().change(reason);
+            self.members.changes.push(change.with_client_reason(request.reason.as_deref()));
         }
         self.prepare_rebalance(now_ms);
         // In a group's first rebalance, each new member restarts the wait for further members.
@@ -298,7 +312,7 @@ impl ClassicGroup {
 
     /// Starts a rebalance, unless one is already being prepared.
     fn prepare_rebalance(&mut self, now_ms: u64) {
-        if let ClassicGroupState::PreparingRebalance { .. } = self.state {
+        if self.is_preparing_rebalance() {
             return;
         }
         for member in self.members.iter_mut() {
@@ -332,7 +346,9 @@ impl ClassicGroup {
             }
         }
         let has_joined = |member: &ClassicMember| member.state.awaiting_join.is_some();
-        self.members.retain(|member| has_joined(member) || member.state.had_generation);
+        self.members.remove_where(|member| {
+            (!has_joined(member) && !member.state.had_generation).then_some(Reason::Disconnected)
+        });
         let all_joined = self.members.iter().all(has_joined);
         let is_first_rebalance = max_until_ms.is_some();
         if now_ms < until_ms && (is_first_rebalance || !all_joined) {
@@ -340,7 +356,10 @@ impl ClassicGroup {
         }
 
         // A static member that has not rejoined stays in the group until its session expires.
-        self.members.retain(|member| has_joined(member) || member.info().instance_id.is_some());
+        self.members.remove_where(|member| {
+            let is_dynamic = member.info().instance_id.is_none();
+            (is_dynamic && !has_joined(member)).then_some(Reason::JoinTimedOut)
+        });
         if self.members.is_empty() {
             self.state = ClassicGroupState::Empty;
             self.generation += 1;
@@ -414,7 +433,7 @@ impl ClassicGroup {
         {
             return Err(ResponseError::InconsistentGroupProtocol);
         }
-        if let ClassicGroupState::PreparingRebalance { .. } = self.state {
+        if self.is_preparing_rebalance() {
             return Err(ResponseError::RebalanceInProgress);
         }
 
@@ -575,10 +594,24 @@ impl ClassicGroup {
     pub(super) fn tick(&mut self, now_ms: u64) {
         let pending = std::mem::take(&mut self.pending_member_ids).into_iter();
         self.pending_member_ids = pending.filter(|(_, until_ms)| *until_ms > now_ms).collect();
-        if self.members.retain(|member| member.expires_at_ms() > now_ms) {
+        let has_removed = self.members.remove_where(|member| {
+            let has_expired = member.expires_at_ms() <= now_ms;
+            has_expired.then(|| member.expiry_reason(Reason::SyncTimedOut, now_ms))
+        });
+        if has_removed {
             self.prepare_rebalance(now_ms);
         }
         self.try_complete_join(now_ms);
+    }
+
+    /// Returns whether the group waits for its members to join the next generation.
+    pub(super) fn is_preparing_rebalance(&self) -> bool {
+        matches!(self.state, ClassicGroupState::PreparingRebalance { .. })
+    }
+
+    /// Takes the changes that have not been logged.
+    pub(super) fn take_changes(&mut self) -> Vec<Change> {
+        std::mem::take(&mut self.members.changes)
     }
 
     /// Returns the protocol type, such as `consumer` or `connect`.

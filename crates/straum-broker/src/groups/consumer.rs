@@ -27,6 +27,7 @@ use super::lag::Assignments;
 use super::member::{MemberInfo, Members, Upserted, subscribed_topic_names};
 use super::memory::{Allowance, allocated_bytes};
 use super::partitions::{PartitionId, PartitionSet};
+use super::rebalance_log::{Change, Reason};
 use super::stored::{GroupType, RegisterChange, StoredGroup, StoredMember};
 use super::{
     ClientInfo, FENCED_MEMBER_EPOCH, GROUP_TOO_LARGE, Group, OffsetCommitter, UNKNOWN_MEMBER,
@@ -123,7 +124,7 @@ impl ConsumerGroup {
         if let Some(info) = self.updated_info(request, id, client, settings.session_timeout_ms)? {
             allowance = allowance.with_max_members(settings.max_consumer_members);
             allowance = self.members.admit(&info, allowance).map_err(|_| GROUP_TOO_LARGE)?;
-            self.upsert_member(info, is_joining, now_ms);
+            self.upsert_member(info, is_joining, None, now_ms);
         }
         self.members.get_mut(id).ok_or(UNKNOWN_MEMBER)?.last_seen_ms = now_ms;
 
@@ -213,7 +214,13 @@ impl ConsumerGroup {
 
     /// Adds or updates a member. A member that joins again has no partitions, but keeps its target
     /// assignment.
-    fn upsert_member(&mut self, info: MemberInfo, is_joining: bool, now_ms: u64) {
+    fn upsert_member(
+        &mut self,
+        info: MemberInfo,
+        is_joining: bool,
+        client_reason: Option<&str>,
+        now_ms: u64,
+    ) {
         let member_count = self.members.len();
         let Upserted { member, previous } = self.members.upsert(info, now_ms);
         let info_bytes = member.info().memory_bytes();
@@ -226,11 +233,19 @@ impl ConsumerGroup {
             let ConsumerState { target, status, .. } = mem::take(&mut member.state);
             member.state = ConsumerState { target, status, ..ConsumerState::default() };
         }
-        if previous.is_none_or(|previous| !previous.has_same_subscription(member.info())) {
+        let reason = if previous.is_some() && !is_joining {
+            Reason::SubscriptionChanged
+        } else {
+            Reason::Joined
+        };
+        let change = member.info().change(reason).with_client_reason(client_reason);
+        let is_resubscribed = previous.is_none_or(|old| !old.has_same_subscription(member.info()));
+        if is_resubscribed {
             member.state.status = SubscriptionStatus::New;
-            self.invalidate_target();
-        } else if self.members.len() < member_count {
-            // The member has displaced another member that had its id.
+        }
+        // The member may have displaced another member that had its id.
+        if is_resubscribed || self.members.len() < member_count {
+            self.members.changes.push(change);
             self.invalidate_target();
         }
     }
@@ -271,7 +286,11 @@ impl ConsumerGroup {
             member.mark_assignment_unsaved();
         } else {
             let serial = member.serial;
-            self.members.retain(|member| member.serial != serial);
+            let reason = match member.state.status {
+                SubscriptionStatus::Rejected(_) => Reason::SubscriptionRejected,
+                _ => Reason::Left,
+            };
+            self.members.remove_where(|member| (member.serial == serial).then_some(reason));
             self.invalidate_target();
         }
         Ok(())
@@ -381,7 +400,11 @@ impl ConsumerGroup {
         allowance: Allowance,
         now_ms: u64,
     ) -> usize {
-        if self.members.retain(|member| member.expires_at_ms() > now_ms) {
+        let has_removed = self.members.remove_where(|member| {
+            let has_expired = member.expires_at_ms() <= now_ms;
+            has_expired.then(|| member.expiry_reason(Reason::RevocationTimedOut, now_ms))
+        });
+        if has_removed {
             self.invalidate_target();
         }
         if self.target.is_pending() { self.update_target(image, allowance, now_ms) } else { 0 }
@@ -391,6 +414,16 @@ impl ConsumerGroup {
     pub(super) fn subscribed_topics(&self) -> Option<Arc<[Uuid]>> {
         let is_known = self.members.is_empty() || self.target.has_all_topics();
         is_known.then(|| Arc::clone(&self.target.topics))
+    }
+
+    /// Returns whether a change of members or subscriptions waits for a target assignment.
+    pub(super) fn is_assigning(&self) -> bool {
+        self.target.is_pending()
+    }
+
+    /// Takes the changes that have not been logged.
+    pub(super) fn take_changes(&mut self) -> Vec<Change> {
+        mem::take(&mut self.members.changes)
     }
 
     /// Returns the highest epoch that any member has reached.

@@ -16,6 +16,7 @@ use straum_protocol::convert::lossless_cast;
 
 use super::assignor::Assignor;
 use super::memory::{Allowance, Growth, allocated_bytes};
+use super::rebalance_log::{Change, Reason};
 use super::stored::{
     ASSIGNMENT_SUFFIX, EMPTY_REGISTER_BYTES, REGISTER_BYTES, Reader, RegisterChange, StoredMember,
     put_bytes, put_optional,
@@ -113,6 +114,11 @@ impl MemberInfo {
             self.topic_names = subscription.topics;
         }
         self
+    }
+
+    /// Returns a change that this member has caused, for the log.
+    pub(super) fn change(&self, reason: Reason) -> Change {
+        Change::of_member(reason, &self.id, &self.client)
     }
 
     /// Returns whether the member uses the classic protocol.
@@ -261,6 +267,12 @@ impl<S: MemberState> Member<S> {
         &self.info
     }
 
+    /// Returns why a member has expired: because of its session, or else because of `deadline`.
+    pub(super) fn expiry_reason(&self, deadline: Reason, now_ms: u64) -> Reason {
+        let has_session = self.last_seen_ms + self.info.session_timeout_ms > now_ms;
+        if has_session { deadline } else { Reason::SessionExpired }
+    }
+
     pub(super) fn id(&self) -> &StrBytes {
         &self.info.id
     }
@@ -304,6 +316,8 @@ pub(super) struct Members<S> {
     last_serial: u64,
     /// The serials of removed members whose registers still exist.
     removed: Vec<u64>,
+    /// The changes that have not been logged. Invariant: empty between updates of the group.
+    pub(super) changes: Vec<Change>,
 }
 
 impl<S: MemberState> Members<S> {
@@ -346,7 +360,12 @@ impl<S: MemberState> Members<S> {
         for member in self.iter() {
             sorted.push(member.migrate(state(member)?, now_ms));
         }
-        Some(Members { sorted, last_serial: self.last_serial, removed: self.removed.clone() })
+        Some(Members {
+            sorted,
+            last_serial: self.last_serial,
+            removed: self.removed.clone(),
+            changes: self.changes.clone(),
+        })
     }
 
     pub(super) fn len(&self) -> usize {
@@ -460,8 +479,21 @@ impl<S: MemberState> Members<S> {
         Upserted { member: &mut self.sorted[index], previous: old_index.map(|_| previous) }
     }
 
+    /// Removes the members for which `reason` returns a reason, and notes the changes. Returns
+    /// whether there were any.
+    pub(super) fn remove_where(&mut self, reason: impl Fn(&Member<S>) -> Option<Reason>) -> bool {
+        let mut changes = Vec::new();
+        let has_removed = self.retain(|member| {
+            let reason = reason(member);
+            changes.extend(reason.map(|reason| member.info.change(reason)));
+            reason.is_none()
+        });
+        self.changes.append(&mut changes);
+        has_removed
+    }
+
     /// Removes the members that `keep` rejects. Returns whether there were any.
-    pub(super) fn retain(&mut self, mut keep: impl FnMut(&mut Member<S>) -> bool) -> bool {
+    fn retain(&mut self, mut keep: impl FnMut(&mut Member<S>) -> bool) -> bool {
         let previous_count = self.len();
         let removed = self.sorted.extract_if(.., |member| !keep(member));
         let saved = removed.filter(|member| member.saved_info.bytes > 0);
@@ -482,8 +514,9 @@ impl<S: MemberState> Members<S> {
             .filter_map(|(index, member)| Some((member.info.instance_id.as_ref()?, index)))
             .collect();
         let mut has_left = vec![false; self.len()];
-        let results =
-            leaving.iter().map(|MemberIdentity { member_id, group_instance_id, .. }| {
+        let mut changes = Vec::new();
+        let results = leaving.iter().map(
+            |MemberIdentity { member_id, group_instance_id, reason, .. }| {
                 let index = match group_instance_id {
                     Some(instance) => instances.get(instance).copied(),
                     None => self.position(member_id).ok(),
@@ -494,9 +527,13 @@ impl<S: MemberState> Members<S> {
                     return Err(ResponseError::FencedInstanceId);
                 }
                 has_left[index] = true;
+                let change = self.sorted[index].info.change(Reason::Left);
+                changes.push(change.with_client_reason(reason.as_deref()));
                 Ok(())
-            });
+            },
+        );
         let results = results.collect();
+        self.changes.append(&mut changes);
 
         let mut has_left = has_left.into_iter();
         self.retain(|member| {

@@ -18,6 +18,7 @@ use straum_protocol::convert::lossless_cast;
 use super::member::{Member, MemberInfo, MemberState, Members, Upserted, subscribed_topic_names};
 use super::memory::{Allowance, Growth, allocated_bytes};
 use super::partitions::{PartitionRange, PartitionSet};
+use super::rebalance_log::{Change, Reason};
 use super::stored::{
     GroupType, Reader, RegisterChange, StoredGroup, StoredMember, group_register, put_partitions,
     to_str_bytes,
@@ -150,7 +151,8 @@ impl ShareGroup {
             return Err((ResponseError::FencedMemberEpoch, reason));
         }
         if request.member_epoch == LEAVE_EPOCH {
-            let has_left = self.retain_members(|member| member.id() != id);
+            let has_left =
+                self.remove_members(|member| (member.id() == id).then_some(Reason::Left));
             return has_left.then(|| response.with_member_epoch(LEAVE_EPOCH)).ok_or(UNKNOWN_MEMBER);
         }
         self.check_epoch(id, request.member_epoch)?;
@@ -233,10 +235,14 @@ impl ShareGroup {
 
         let Upserted { member, previous } = self.members.upsert(info, now_ms);
         member.state.topics_version = Some(image.topics_version());
-        let is_resubscribed = previous.is_none_or(|old| !old.has_same_subscription(member.info()));
-        if is_resubscribed || assigned != member.state.assigned {
-            reassign(member, assigned, &mut self.epoch);
-        }
+        let reason = match previous {
+            None => Reason::Joined,
+            Some(old) if !old.has_same_subscription(member.info()) => Reason::SubscriptionChanged,
+            Some(_) if assigned != member.state.assigned => Reason::PartitionsChanged,
+            Some(_) => return Ok(()),
+        };
+        let change = reassign(member, assigned, reason, &mut self.epoch);
+        self.members.changes.push(change);
         Ok(())
     }
 
@@ -253,14 +259,15 @@ impl ShareGroup {
         if allowance.admits(old_bytes, new_bytes, Growth::ExistingMember) {
             member.state.topics_version = version;
             if assigned != member.state.assigned {
-                reassign(member, assigned, &mut self.epoch);
+                let change = reassign(member, assigned, Reason::PartitionsChanged, &mut self.epoch);
+                self.members.changes.push(change);
             }
         }
     }
 
-    /// Removes the members that `keep` rejects. Returns whether there were any.
-    fn retain_members(&mut self, keep: impl FnMut(&mut Member<ShareState>) -> bool) -> bool {
-        let has_removed = self.members.retain(keep);
+    /// Removes the members for which `reason` returns a reason. Returns whether there were any.
+    fn remove_members(&mut self, reason: impl Fn(&Member<ShareState>) -> Option<Reason>) -> bool {
+        let has_removed = self.members.remove_where(reason);
         if has_removed {
             self.epoch = next_epoch(self.epoch);
         }
@@ -269,7 +276,14 @@ impl ShareGroup {
 
     /// Removes members whose sessions have expired.
     pub(super) fn tick(&mut self, now_ms: u64) {
-        self.retain_members(|member| expires_at_ms(member) > now_ms);
+        self.remove_members(|member| {
+            (expires_at_ms(member) <= now_ms).then_some(Reason::SessionExpired)
+        });
+    }
+
+    /// Takes the changes that have not been logged.
+    pub(super) fn take_changes(&mut self) -> Vec<Change> {
+        std::mem::take(&mut self.members.changes)
     }
 
     /// Takes a snapshot for `ShareGroupDescribe`.
@@ -293,12 +307,18 @@ fn next_epoch(epoch: i32) -> i32 {
     epoch.checked_add(1).unwrap_or(INITIAL_GROUP_EPOCH)
 }
 
-/// Gives a member an assignment in a new epoch of its group.
-fn reassign(member: &mut Member<ShareState>, assigned: PartitionSet, group_epoch: &mut i32) {
+/// Gives a member an assignment in a new epoch of its group. Returns the change for the log.
+fn reassign(
+    member: &mut Member<ShareState>,
+    assigned: PartitionSet,
+    reason: Reason,
+    group_epoch: &mut i32,
+) -> Change {
     *group_epoch = next_epoch(*group_epoch);
     member.state.previous_epoch = std::mem::replace(&mut member.state.epoch, *group_epoch);
     member.state.assigned = assigned;
     member.mark_assignment_unsaved();
+    member.info().change(reason)
 }
 
 impl Group for ShareGroup {

@@ -17,6 +17,7 @@ use super::classic::ClassicGroup;
 use super::lag::Assignments;
 use super::memory::{Allowance, GroupMemory, allocated_bytes};
 use super::planner::{AssignmentJob, AssignmentOutcome};
+use super::rebalance_log::{self, GroupBefore};
 use super::stored::{
     ASSIGNMENT_SUFFIX, DecodedGroup, REGISTER_BYTES, RegisterChange, RegisterChanges, StoredGroup,
     StoredMember, group_register, to_str_bytes,
@@ -105,6 +106,17 @@ struct TrackedGroup {
 }
 
 impl TrackedGroup {
+    fn change_and_log<T>(
+        &mut self,
+        allowance: Allowance,
+        change: impl FnOnce(&mut AnyGroup, Allowance) -> T,
+    ) -> T {
+        let before = GroupBefore::of(&self.group);
+        let outcome = change(&mut self.group, allowance);
+        rebalance_log::log_update(&self.id, before, &mut self.group);
+        outcome
+    }
+
     fn measure_bytes(&self) -> usize {
         let StoredGroup { protocol_type, protocol, leader, .. } = self.group.to_stored();
         // These strings have an allocation of their own, and a copy in the register.
@@ -261,6 +273,7 @@ impl Groups {
             members.push(StoredMember { serial: serial.ok_or_else(unreadable)?, info, assignment });
         }
         let group = AnyGroup::restore(&stored, &members, now.elapsed_ms).ok_or_else(unreadable)?;
+        rebalance_log::log_restored(&id, &group);
 
         let shard = Shard::for_id(&id);
         let id = GroupId(id);
@@ -343,8 +356,8 @@ impl Groups {
 
         let was_empty = !tracked.group.has_members();
         let payer = if was_empty { &tenant } else { &tracked.tenant };
-        let outcome =
-            change(&mut tracked.group, self.memory.allowance(payer, tracked.memory_bytes));
+        let allowance = self.memory.allowance(payer, tracked.memory_bytes);
+        let outcome = tracked.change_and_log(allowance, change);
         if was_empty && tracked.measure_bytes() > tracked.memory_bytes {
             self.memory.recharge(&tracked.tenant, mem::take(&mut tracked.memory_bytes), 0);
             tracked.tenant = tenant;
@@ -364,7 +377,7 @@ impl Groups {
         let groups = Some(&mut self.shards[shard.index()]).filter(|groups| !groups.is_restoring)?;
         let tracked = groups.by_id.get_mut(id)?;
         let allowance = self.memory.allowance(&tracked.tenant, tracked.memory_bytes);
-        let outcome = change(&mut tracked.group, allowance);
+        let outcome = tracked.change_and_log(allowance, change);
         self.finish_update(shard, id, now);
         Some(outcome)
     }

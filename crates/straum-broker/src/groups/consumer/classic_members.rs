@@ -122,7 +122,7 @@ impl ConsumerGroup {
         }
 
         let allowance = self.members.admit(&info, allowance)?;
-        self.upsert_member(info, is_joining, now_ms);
+        self.upsert_member(info, is_joining, request.reason.as_deref(), now_ms);
         self.update_target(image, allowance, now_ms);
         let may_own =
             |lost: &PartitionSet| !lost.split(&resolve_partitions(owned, image)).inside.is_empty();

@@ -13,6 +13,7 @@ use crate::groups::assignor::Assignor;
 use crate::groups::memory::{Allowance, Growth};
 use crate::groups::partitions::PartitionRange;
 use crate::groups::planner::{AssignmentJob, AssignmentOutcome, MEMBER_WORK, Plan, Subscriber};
+use crate::groups::rebalance_log::{Change, Reason};
 use crate::groups::work::{INLINE_WORK, PlanError, TOO_MUCH_WORK, WORK_PER_MS};
 use crate::groups::{Group, most_frequent};
 use crate::metadata::image::MetadataImage;
@@ -288,6 +289,9 @@ impl ConsumerGroup {
                 member.state.has_all_of_target = false;
                 has_changed = true;
             }
+        }
+        if has_changed && !is_stale {
+            self.members.changes.push(Change::of_group(Reason::PartitionsChanged));
         }
         // As in Kafka, the first target assignment has epoch 2.
         self.epoch = self.epoch.max(1) + i32::from(has_changed);
