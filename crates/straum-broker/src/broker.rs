@@ -18,6 +18,7 @@ mod lag;
 mod local_loop;
 pub mod offset_expiry;
 mod transaction_ends;
+mod transaction_log;
 
 use std::cell::{RefCell, RefMut};
 use std::fmt;
@@ -542,7 +543,11 @@ impl Broker {
 /// State transitions, for the event loops and the handle.
 impl Broker {
     /// Proposes a write batch, which fixes its order in the journal. All writes go through here.
-    fn propose(&mut self, batch: &WriteBatch, proposer: ProposalRecipient) {
+    fn propose(&mut self, batch: &WriteBatch, mut proposer: ProposalRecipient) {
+        if transaction_log::is_enabled() {
+            proposer = transaction_log::observe(self, batch, proposer);
+        }
+
         // The broker's own writes are bounded by the limits on groups and brokers.
         let admitted = match proposer {
             ProposalRecipient::Task(callback) if self.is_redundant(batch) => {

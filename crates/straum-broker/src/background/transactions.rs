@@ -18,6 +18,7 @@ use uuid::Uuid;
 
 use crate::broker::Broker;
 use crate::broker::handle::BrokerHandle;
+use crate::logging::{TRANSACTIONS_TARGET, truncate_for_log};
 
 /// The interval between checks for timed-out transactions.
 const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -266,7 +267,8 @@ pub(crate) fn build_forced_abort(
             return None;
         }
         tracing::info!(
-            transactional_id = id,
+            target: TRANSACTIONS_TARGET,
+            transactional_id = truncate_for_log(id),
             "aborting a transaction at an administrator's request"
         );
         push_fencing_abort(&mut batch, id, &state, broker.now());
@@ -332,7 +334,8 @@ pub fn build_timeout_aborts(
         cost += 1 + id.len() / ID_BYTES_PER_COST;
         if has_timed_out(id, &open) {
             tracing::info!(
-                transactional_id = id,
+                target: TRANSACTIONS_TARGET,
+                transactional_id = truncate_for_log(id),
                 open.timeout_ms,
                 "aborting a timed-out transaction"
             );
