@@ -42,6 +42,7 @@ mod injected_bugs;
 mod known_broker_bugs;
 mod large_responses;
 mod list_offsets;
+mod logs;
 mod malformed_requests;
 mod memory_budget;
 mod metrics;

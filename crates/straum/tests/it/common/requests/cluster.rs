@@ -30,6 +30,8 @@ pub(crate) enum ConfigResource<'a> {
     /// The default for all brokers.
     Cluster,
     Group(&'a str),
+    /// The log levels of one broker, by node ID.
+    BrokerLogger(&'a str),
 }
 
 impl ConfigResource<'_> {
@@ -38,13 +40,17 @@ impl ConfigResource<'_> {
         match self {
             Self::Topic(_) => 2,
             Self::Broker(_) | Self::Cluster => 4,
+            Self::BrokerLogger(_) => 8,
             Self::Group(_) => 32,
         }
     }
 
     pub(crate) fn name(self) -> StrBytes {
         match self {
-            Self::Topic(name) | Self::Broker(name) | Self::Group(name) => str_bytes(name),
+            Self::Topic(name)
+            | Self::Broker(name)
+            | Self::BrokerLogger(name)
+            | Self::Group(name) => str_bytes(name),
             Self::Cluster => StrBytes::default(),
         }
     }
