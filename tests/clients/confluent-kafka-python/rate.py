@@ -1,5 +1,6 @@
 """Produces or consumes at full speed for tests/clients/quotas, and prints the number of records
-that were acknowledged or received. Arguments: BOOTSTRAP TOPIC produce|consume CLIENT_ID SECONDS"""
+that were acknowledged or received after the warm-up.
+Arguments: BOOTSTRAP TOPIC produce|consume CLIENT_ID WARM_UP_SECONDS SECONDS"""
 
 import os
 import sys
@@ -7,17 +8,21 @@ import time
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
 
-bootstrap, topic, direction, client_id, seconds = sys.argv[1:]
+bootstrap, topic, direction, client_id, warm_up_seconds, seconds = sys.argv[1:]
 config = {"bootstrap.servers": bootstrap, "client.id": client_id}
-records, end = 0, float("inf")
+records = 0
+start = end = float("inf")
 
 
 def count(error, _message=None):
-    global records, end
+    global records, start, end
     assert error is None, error
-    if records == 0:
-        end = time.monotonic() + int(seconds)
-    records += 1
+    now = time.monotonic()
+    if start == float("inf"):
+        start = now + int(warm_up_seconds)
+        end = start + int(seconds)
+    if start <= now < end:
+        records += 1
 
 
 if direction == "produce":

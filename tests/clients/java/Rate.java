@@ -1,5 +1,6 @@
 // Produces or consumes at full speed for tests/clients/quotas, and prints the number of records
-// that were acknowledged or received. Arguments: BOOTSTRAP TOPIC produce|consume CLIENT_ID SECONDS
+// that were acknowledged or received after the warm-up.
+// Arguments: BOOTSTRAP TOPIC produce|consume CLIENT_ID WARM_UP_SECONDS SECONDS
 
 import java.time.Duration;
 import java.util.HashMap;
@@ -23,6 +24,8 @@ public class Rate {
         new Thread(arguments[2].equals("produce") ? () -> produce(config, topic) : () -> consume(config, topic)).start();
         while (records.get() == 0) Thread.sleep(1);
         Thread.sleep(1000 * Long.parseLong(arguments[4]));
+        records.set(0);
+        Thread.sleep(1000 * Long.parseLong(arguments[5]));
         System.out.println(records.get());
         System.exit(0);
     }

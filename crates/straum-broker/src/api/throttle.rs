@@ -12,9 +12,13 @@ use crate::metadata::client_quotas::{QuotaKind, ResolvedQuota};
 use crate::metadata::clients::CONSOLE_LISTENER;
 use crate::metadata::image::MetadataImage;
 
-/// The burst of byte rates. With Kafka's burst of ten seconds, a producer that runs for half a
-/// minute exceeds its quota by a fifth.
-const BYTE_BURST: Duration = Duration::from_secs(1);
+/// The burst of byte rates. Kafka measures a rate over at least `quota.window.num` - 1 windows of
+/// `quota.window.size.seconds`, which is this long by default.
+const BYTE_BURST: Duration = Duration::from_secs(10);
+
+/// How much of a quota's time one fetch may take once the burst is spent. The next fetch is then
+/// throttled for about as long.
+const SUSTAINED_FETCH: Duration = Duration::from_secs(1);
 
 /// How much of a quota's time one fetch may take while other consumers wait. The time is short, so
 /// that the turns of 16 consumers fit in the queue.
@@ -48,11 +52,16 @@ impl<'a> Quota<'a> {
         Some(Self { call, kind, resolved, limit: RateLimit { key, rate: resolved.rate, burst } })
     }
 
-    /// Returns the size limit of a fetch: one burst, or less while consumers are taking turns.
+    /// Returns the size limit of a fetch, in bytes: what is left of the burst, or a short turn
+    /// while other consumers wait.
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it saturates")]
     pub(super) fn max_fetch_bytes(&self) -> u64 {
-        let has_queue = self.call.server.limits.rate_meters.has_queue(self.limit);
-        let time = if has_queue { CONTENDED_FETCH } else { BYTE_BURST };
+        let meters = &self.call.server.limits.rate_meters;
+        let time = if meters.has_queue(self.limit) {
+            CONTENDED_FETCH
+        } else {
+            meters.unspent_burst(self.limit).max(SUSTAINED_FETCH)
+        };
         (self.limit.rate * time.as_secs_f64()).ceil() as u64
     }
 

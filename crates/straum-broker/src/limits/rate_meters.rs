@@ -121,6 +121,13 @@ impl RateMeters {
         self.with_meter(limit, |meter, now| meter.next_turn > now)
     }
 
+    /// Returns how much of the burst can be spent now without going into debt.
+    pub(crate) fn unspent_burst(&self, limit: RateLimit) -> Duration {
+        self.with_meter(limit, |meter, now| {
+            limit.burst.saturating_sub(meter.full_at.saturating_duration_since(now))
+        })
+    }
+
     /// Replaces a charge of `estimated` units by one of `actual` units.
     pub(crate) fn correct(&self, limit: RateLimit, estimated: u64, actual: u64) {
         self.with_meter(limit, |meter, now| {

@@ -14,6 +14,7 @@ use kafka_protocol::messages::describe_client_quotas_request::ComponentData;
 use kafka_protocol::messages::{
     AlterClientQuotasRequest, DescribeClientQuotasRequest, ProduceRequest,
 };
+use kafka_protocol::protocol::Encodable;
 use straum_broker::api::server::ServerState;
 use straum_broker::metrics::Metrics;
 use tokio::time::{Instant, sleep, timeout};
@@ -208,7 +209,7 @@ fn requests_over_quota_are_throttled_in_every_mode() {
 
 /// A throttled consumer's turn comes after the estimated response of the one before it.
 #[tokio::test]
-async fn fetch_of_cold_partitions_is_estimated_at_one_burst_at_most() {
+async fn fetch_of_cold_partitions_is_estimated_at_its_size_limit_at_most() {
     let mut broker = OnDiskBroker::with_segment_bytes(1 << 20);
     let small = batch(NON_IDEMPOTENT, &[(1, None, "x")]);
     let partitions: Vec<_> = (0..50).collect();
@@ -249,10 +250,40 @@ fn run_with_quota<F: Future<Output = ()> + Send + 'static>(
     });
 }
 
+/// Asserts the sustained rate of a client that has also spent its burst of ten seconds.
 #[track_caller]
 fn assert_near_quota(bytes: usize) {
-    let percent = 100 * bytes as u64 / (u64::from(RATE) * RUN_TIME.as_secs());
+    let sustained_bytes = bytes as u64 - 10 * u64::from(RATE);
+    let percent = 100 * sustained_bytes / (u64::from(RATE) * RUN_TIME.as_secs());
     assert!((95..=110).contains(&percent), "{percent} % of the quota");
+}
+
+#[test]
+fn producer_that_sends_bursts_below_its_quota_is_not_throttled() {
+    run_with_quota(PRODUCER, |server| async move {
+        let mut client = Client::new(&server);
+        let eight_seconds = produce(8 * RATE as usize);
+        for _ in 0..2 {
+            assert_eq!(client.call(&eight_seconds, 9).await.throttle_time_ms, 0);
+            sleep(Duration::from_secs(12)).await;
+        }
+        assert!(client.call(&produce(11 * RATE as usize), 9).await.throttle_time_ms > 0);
+    });
+}
+
+#[test]
+fn fetch_may_take_what_is_left_of_the_burst() {
+    run_with_quota(CONSUMER, |server| async move {
+        let mut client = Client::new(&server);
+        for _ in 0..12 {
+            client.call(&produce(RATE as usize - 200), 9).await;
+        }
+        // The first fetch leaves two seconds of the burst, which the second fetch takes.
+        for (offset, expected_batches) in [(4, 8), (0, 2), (0, 1)] {
+            let records = client.fetch("t", offset).await.records;
+            assert_eq!(iter_batches(&records).count(), expected_batches);
+        }
+    });
 }
 
 #[test]
@@ -282,7 +313,7 @@ fn consumers_share_their_quota_fairly_and_are_muted_if_they_ignore_the_throttle_
             let mut client = Client::new(&server);
             let mut bytes = 0;
             let request =
-                fetch_request("t", &[0], 0).with_min_bytes(1 << 20).with_max_wait_ms(9_000);
+                fetch_request("t", &[0], 0).with_min_bytes(20_000).with_max_wait_ms(9_000);
             let consuming = async {
                 let mut muted_until = Instant::now();
                 loop {
@@ -291,10 +322,9 @@ fn consumers_share_their_quota_fairly_and_are_muted_if_they_ignore_the_throttle_
                     assert!(Instant::now() >= muted_until);
                     let throttle_ms = u64::try_from(fetched.throttle_time_ms).unwrap();
                     muted_until = sent_at + Duration::from_millis(throttle_ms.saturating_sub(1));
-                    let partitions = fetched.responses.iter().flat_map(|topic| &topic.partitions);
-                    bytes += partitions
-                        .map(|partition| partition.records.as_ref().unwrap().len())
-                        .sum::<usize>();
+                    if throttle_ms == 0 {
+                        bytes += fetched.compute_size(12).unwrap();
+                    }
                     sleep(Duration::from_millis(latency_ms)).await;
                 }
             };

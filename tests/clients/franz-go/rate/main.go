@@ -1,5 +1,6 @@
 // Produces or consumes at full speed for tests/clients/quotas, and prints the number of records
-// that were acknowledged or received. Arguments: BOOTSTRAP TOPIC produce|consume CLIENT_ID SECONDS
+// that were acknowledged or received after the warm-up.
+// Arguments: BOOTSTRAP TOPIC produce|consume CLIENT_ID WARM_UP_SECONDS SECONDS
 package main
 
 import (
@@ -16,7 +17,9 @@ import (
 
 func main() {
 	topic, isProducer := os.Args[2], os.Args[3] == "produce"
-	duration, err := time.ParseDuration(os.Args[5] + "s")
+	warmUp, err := time.ParseDuration(os.Args[5] + "s")
+	Must(err)
+	duration, err := time.ParseDuration(os.Args[6] + "s")
 	Must(err)
 	role := kgo.ConsumeTopics(topic).(kgo.Opt)
 	if isProducer {
@@ -42,6 +45,8 @@ func main() {
 	for records.Load() == 0 {
 		time.Sleep(time.Millisecond)
 	}
+	time.Sleep(warmUp)
+	records.Store(0)
 	time.Sleep(duration)
 	fmt.Println(records.Load())
 }
