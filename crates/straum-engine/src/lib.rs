@@ -87,7 +87,7 @@ pub use read::{Payloads, PayloadsIter, ReadPlan, SharedBytes};
 pub use replica::RequestToken;
 pub use state::committed_offsets::CommittedOffset;
 pub use state::logs::GrownLogIter;
-pub use state::memory::{NumberedTransaction, StateSize, TransactionGrowth};
+pub use state::memory::{StateSize, TransactionGrowth};
 pub use state::producers::LogProducer;
 pub use state::shares::{RecordState, ShareLock, SharePartition, ShareRun};
 pub use state::topics::StoredTopic;

@@ -130,7 +130,7 @@ impl<'a> AdminOperation<'a> {
             image = self.call.check_user_exists(image).map_err(|CloseConnection(reason)| {
                 ApiError::new(ResponseError::ClusterAuthorizationFailed, reason)
             })?;
-            let (mut batch, value) = plan(&image)?;
+            let (batch, value) = plan(&image)?;
 
             let bytes = batch.size_bytes();
             let account = self.call.scope.memory.account();
@@ -145,7 +145,6 @@ impl<'a> AdminOperation<'a> {
                 continue;
             }
 
-            batch.sender = self.call.context.client.sender(&self.call.context.client_id);
             if batch.is_empty() {
                 return Ok(AppliedChange { value, outcomes: Vec::new() });
             }

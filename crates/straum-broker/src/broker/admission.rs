@@ -3,10 +3,10 @@
 //! commits is not written. Neither decision changes the effect of a command, so brokers with
 //! different budgets still agree on the state.
 
-use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::hash::BuildHasher;
-use std::mem;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use foldhash::fast::FixedState;
 use straum_engine::{Command, Outcome, RequestToken, StateSize, TransactionGrowth, WriteBatch};
@@ -14,29 +14,16 @@ use straum_engine::{Command, Outcome, RequestToken, StateSize, TransactionGrowth
 use crate::broker::handle::BrokerError;
 use crate::broker::{Broker, CompletionCallback, JournalBackend, WriteError, WriteResult};
 use crate::cluster::membership::Membership;
-use crate::limits::memory::PinnedMemory;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::registers::{ACL_PREFIX, QUOTA_PREFIX, QUOTAS_VERSION, REVOCATIONS};
 
-/// The last eighth of the limit is a reserve, which senders can use only in rations.
-const RESERVE_DIVISOR: u64 = 8;
-
-/// A user's ration is a quarter of what is left of the reserve, and that of each of its client ids
-/// a sixteenth. Whoever has filled the rest therefore cannot lock out the others.
-const RATION_DIVISORS: [u64; 2] = [4, 16];
-
-/// The time after which half of a used ration is forgiven, in milliseconds, since what it paid for
-/// may have been deleted.
-const RATION_HALF_LIFE_MS: u64 = 60_000;
-
-/// The reserve is low when less than this fraction of it is free.
-const LOW_RESERVE_DIVISOR: u64 = 4;
-
-/// Open transactions need no rations while together they take at most this fraction of the limit.
+/// Open transactions may take this fraction of the limit even if the state is full, so that known
+/// transactional producers continue.
 const TRANSACTIONS_DIVISOR: u64 = 16;
 
-/// Quotas and ACLs may take this fraction of the limit beyond any ration: they are how an operator
-/// stops the client that has filled the state.
+/// Quotas and ACLs may add this fraction of the limit to a full state: they are how an operator
+/// stops the client that has filled it. Without a bound, a client that may create ACLs could
+/// exhaust the broker's memory.
 const OPERATOR_DIVISOR: u64 = 64;
 
 /// The maximum number of partitions of a transaction, and of its offsets. The broker's thread ends
@@ -60,126 +47,19 @@ const MAX_UNCONFIRMED_BYTES: usize = 4 << 20;
 /// The number of bits of a [`group_bucket`].
 const GROUP_BUCKET_BITS: u32 = 14;
 
-/// The hashes of a user and of its client id, as in [`WriteBatch::sender`]. Each has a ration.
-type Sender = [u64; 2];
-
 /// What admission remembers of earlier write batches.
 #[derive(Debug, Default)]
 pub(super) struct Admission {
-    reserve: Reserve,
+    /// What quotas and ACLs have added since the state was last within its limit, in bytes.
+    operator_bytes: u64,
     /// The proposals that a cluster journal has yet to apply, each with its growth in bytes.
     in_flight: BTreeMap<RequestToken, u64>,
     in_flight_bytes: u64,
     /// The last proposal that changes offsets, by [`group_bucket`].
     last_offset_writes: HashMap<u16, RequestToken>,
-    /// The size of the redundant write batches that wait for a read barrier.
-    unconfirmed: PinnedMemory,
+    /// The size of the redundant write batches that wait for a read barrier, in bytes.
+    unconfirmed_bytes: Arc<AtomicUsize>,
     next_warning_ms: u64,
-}
-
-/// Who has used the reserve since it was last untouched.
-#[derive(Debug, Default)]
-struct Reserve {
-    rations: HashMap<u64, Ration>,
-    deposits: HashMap<Depositor, Deposit>,
-    operator_bytes: u64,
-    /// The current time, in half-lives since the Unix epoch.
-    period: u64,
-}
-
-#[derive(Clone, Copy, Debug, Default)]
-struct Ration {
-    used_bytes: u64,
-    /// Whether the sender has asked for more in this period.
-    was_rejected: bool,
-}
-
-/// A sender that has paid for a producer's transaction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Depositor {
-    producer_id: u64,
-    sender: Sender,
-}
-
-/// What a sender has paid for a producer's latest transaction.
-#[derive(Clone, Copy, Debug)]
-struct Deposit {
-    transaction_number: u64,
-    bytes: u64,
-}
-
-impl Reserve {
-    /// Halves the used rations once per period. A sender that keeps asking for more is not
-    /// forgiven, and no sender is forgiven while the reserve `is_low`, so that waiting cannot win
-    /// the whole reserve.
-    fn decay(&mut self, now_ms: u64, is_low: bool) {
-        let period = now_ms / RATION_HALF_LIFE_MS;
-        let previous_period = mem::replace(&mut self.period, period);
-        let max_shift = u64::from(u64::BITS - 1);
-        let periods = period.saturating_sub(previous_period).min(max_shift);
-        if periods == 0 || is_low {
-            return;
-        }
-        self.rations.retain(|_, ration| {
-            ration.used_bytes >>= periods - u64::from(mem::take(&mut ration.was_rejected));
-            ration.used_bytes > 0
-        });
-        self.deposits.retain(|_, deposit| {
-            deposit.bytes >>= periods;
-            deposit.bytes > 0
-        });
-    }
-
-    /// Returns the bytes that a sender has paid for a transaction before `transaction_number`, and
-    /// forgets that deposit.
-    fn take_refund(&mut self, depositor: Depositor, transaction_number: u64) -> u64 {
-        match self.deposits.entry(depositor) {
-            Entry::Occupied(ended) if ended.get().transaction_number != transaction_number => {
-                ended.remove().bytes
-            }
-            _ => 0,
-        }
-    }
-
-    /// Charges a sender's rations if the growth fits in both, and returns whether it does. The
-    /// sender gets back what it pays for a transaction when its next transaction begins.
-    fn charge(
-        &mut self,
-        sender: Sender,
-        lasting_bytes: u64,
-        temporary: TransactionGrowth,
-        free_bytes: u64,
-    ) -> bool {
-        let mut refund_bytes = 0;
-        if let Some(open) = temporary.transaction {
-            let depositor = Depositor { producer_id: open.producer_id, sender };
-            refund_bytes = self.take_refund(depositor, open.number);
-        }
-
-        let growth_bytes = lasting_bytes + temporary.bytes;
-        let mut fits = true;
-        for (key, divisor) in sender.into_iter().zip(RATION_DIVISORS) {
-            let mut unused = Ration::default();
-            let ration = self.rations.get_mut(&key).unwrap_or(&mut unused);
-            ration.used_bytes = ration.used_bytes.saturating_sub(refund_bytes);
-            let is_rejected = ration.used_bytes + growth_bytes > free_bytes / divisor;
-            ration.was_rejected |= is_rejected;
-            fits &= !is_rejected;
-        }
-        if !fits {
-            return false;
-        }
-
-        for key in sender {
-            self.rations.entry(key).or_default().used_bytes += growth_bytes;
-        }
-        if let Some(open) = temporary.transaction {
-            let depositor = Depositor { producer_id: open.producer_id, sender };
-            let unpaid = Deposit { transaction_number: open.number, bytes: 0 };
-            self.deposits.entry(depositor).or_insert(unpaid).bytes += temporary.bytes;
-        }
-        true
-    }
 }
 
 fn changes_only_quotas_or_acls(batch: &WriteBatch) -> bool {
@@ -249,7 +129,7 @@ impl Broker {
         }
 
         let engine = self.engine();
-        let mut temporary = engine.transaction_growth(batch);
+        let temporary = engine.transaction_growth(batch);
         if self.is_transaction_too_large(&temporary, transaction_bytes) {
             return Err(WriteError::TransactionTooLarge);
         }
@@ -259,33 +139,21 @@ impl Broker {
         };
         let lasting_bytes: u64 = batch.commands().map(growth).sum();
         let growth_bytes = lasting_bytes + temporary.bytes;
-        let lasting_bytes = brokers * lasting_bytes;
-        temporary.bytes *= brokers;
-
-        let reserve = &mut self.admission.reserve;
-        let reserve_bytes = limit_bytes / RESERVE_DIVISOR;
-        if used_bytes + brokers * growth_bytes <= limit_bytes - reserve_bytes {
-            *reserve = Reserve::default();
+        if used_bytes + brokers * growth_bytes <= limit_bytes {
+            self.admission.operator_bytes = 0;
             return Ok(growth_bytes);
         }
 
-        // The write batch needs the reserve, so its sender must pay with its rations.
-        if transaction_bytes + in_flight_bytes + temporary.bytes
-            <= limit_bytes / TRANSACTIONS_DIVISOR
-        {
-            temporary = TransactionGrowth::default();
-        }
-        let free_bytes = limit_bytes.saturating_sub(used_bytes);
-        reserve.decay(self.now.time_ms, free_bytes < reserve_bytes / LOW_RESERVE_DIVISOR);
-        if lasting_bytes + temporary.bytes == 0
-            || reserve.charge(batch.sender, lasting_bytes, temporary, free_bytes)
-        {
+        let open_bytes = transaction_bytes + in_flight_bytes + brokers * temporary.bytes;
+        let transaction_fits =
+            temporary.bytes == 0 || open_bytes <= limit_bytes / TRANSACTIONS_DIVISOR;
+        if lasting_bytes == 0 && transaction_fits {
             return Ok(growth_bytes);
         }
-        if reserve.operator_bytes + growth_bytes <= limit_bytes / OPERATOR_DIVISOR
+        if self.admission.operator_bytes + growth_bytes <= limit_bytes / OPERATOR_DIVISOR
             && changes_only_quotas_or_acls(batch)
         {
-            reserve.operator_bytes += growth_bytes;
+            self.admission.operator_bytes += growth_bytes;
             return Ok(growth_bytes);
         }
 
@@ -297,10 +165,7 @@ impl Broker {
     /// memory of all open transactions, which usually saves looking up this transaction's.
     fn is_transaction_too_large(&self, growth: &TransactionGrowth, total_bytes: u64) -> bool {
         let exceeds_limit = |open_bytes| open_bytes + growth.bytes > MAX_TRANSACTION_BYTES;
-        let own_bytes = || match growth.transaction {
-            Some(open) => self.engine().transaction_bytes(open.producer_id),
-            None => 0,
-        };
+        let own_bytes = || growth.producer_id.map_or(0, |id| self.engine().transaction_bytes(id));
         growth.bytes > 0 && exceeds_limit(total_bytes) && exceeds_limit(own_bytes())
             || growth.item_count > MAX_TRANSACTION_ITEMS
     }
@@ -329,7 +194,7 @@ impl Broker {
     /// change those offsets is in flight.
     pub(super) fn is_redundant(&self, batch: &WriteBatch) -> bool {
         if batch.target_groups().next().is_none()
-            || self.admission.unconfirmed.bytes() >= MAX_UNCONFIRMED_BYTES
+            || self.admission.unconfirmed_bytes.load(Ordering::Relaxed) >= MAX_UNCONFIRMED_BYTES
         {
             return false;
         }
@@ -350,10 +215,12 @@ impl Broker {
         let JournalBackend::Cluster(cluster) = &mut self.journal else {
             return self.completions.push(Box::new(move || callback(Ok(outcomes))));
         };
-        let pinned = self.admission.unconfirmed.track(batch.size_bytes());
+        let size_bytes = batch.size_bytes();
+        let unconfirmed_bytes = Arc::clone(&self.admission.unconfirmed_bytes);
+        unconfirmed_bytes.fetch_add(size_bytes, Ordering::Relaxed);
         let batch = batch.clone();
         let confirm = move |broker: Result<&Self, BrokerError>| -> CompletionCallback {
-            drop(pinned);
+            unconfirmed_bytes.fetch_sub(size_bytes, Ordering::Relaxed);
             let result = match broker {
                 Ok(broker) if broker.engine().repeats_offset_commits(&batch, 0) => Ok(outcomes),
                 Ok(_) => Err(WriteError::Conflict),

@@ -47,13 +47,6 @@ impl Client {
         HASHER.hash_one(if self.principal == ANONYMOUS { &self.host } else { &self.principal })
     }
 
-    /// Returns the [`sender`](straum_engine::WriteBatch::sender) of this client's writes: its
-    /// [`user_hash`](Self::user_hash), without and with the client id.
-    pub(crate) fn sender(&self, client_id: &str) -> [u64; 2] {
-        let user = self.user_hash();
-        [user, HASHER.hash_one((user, client_id))]
-    }
-
     /// Returns the identity that ACLs are matched against.
     pub fn identity(&self) -> ClientIdentity<'_> {
         ClientIdentity { principal: &self.principal, host: &self.host }

@@ -59,9 +59,6 @@ pub struct WriteBatch {
     has_register_commands: bool,
     has_offset_commands: bool,
     has_share_commands: bool,
-    /// Identifies the sender, for the application's own accounting. The engine ignores it. The
-    /// broker stores a hash of the user, then a hash of the user and the client id.
-    pub sender: [u64; 2],
     /// See [`allow_reserve`](Self::allow_reserve).
     pub(crate) may_use_reserve: bool,
     /// See [`set_diskless`](Self::set_diskless).

@@ -60,20 +60,11 @@ pub struct StateSize {
     pub in_flight_records: u64,
 }
 
-/// Identifies one transaction of a producer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NumberedTransaction {
-    /// The producer id.
-    pub producer_id: u64,
-    /// The [transaction number](crate::TransactionState::number).
-    pub number: u64,
-}
-
 /// What a write batch adds to a transaction's memory, until the transaction ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TransactionGrowth {
-    /// The transaction, if its transactional id is known.
-    pub transaction: Option<NumberedTransaction>,
+    /// The transaction's producer id, if its transactional id is known.
+    pub producer_id: Option<u64>,
     /// The estimated memory, in bytes.
     pub bytes: u64,
     /// The resulting number of logs, participants or staged offsets. If several of these numbers
@@ -274,10 +265,7 @@ impl State {
                 _ => continue,
             };
             let current = id.and_then(|id| self.transaction(id));
-            growth.transaction = current.map(|current| NumberedTransaction {
-                producer_id: current.producer.id,
-                number: current.number,
-            });
+            growth.producer_id = current.map(|current| current.producer.id);
             let open = current.unwrap_or(&unknown);
             let has_log = |log: &str| {
                 self.logs.find_slot(log).is_some_and(|slot| open.logs.contains_key(&slot))

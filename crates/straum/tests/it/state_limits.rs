@@ -81,7 +81,7 @@ async fn ids_expire_as_configured() {
 }
 
 #[tokio::test]
-async fn user_who_fills_the_state_does_not_stop_existing_work_or_other_users() {
+async fn user_who_fills_the_state_does_not_stop_existing_work() {
     let server = start_server(Engine::in_memory(), options_with_limit()).0;
     let mallory = &mut Client::authenticated_as(&server, "User:mallory");
     mallory.create_topic("t", 1, &[]).await;
@@ -107,7 +107,7 @@ async fn user_who_fills_the_state_does_not_stop_existing_work_or_other_users() {
     assert!(is_error(created.error_code, PolicyViolation));
     assert!(created.error_message.unwrap().contains("--memory"));
     let used_bytes = server.broker.read(Broker::state_bytes).await.unwrap();
-    assert!((LIMIT_BYTES as u64 * 3 / 4..LIMIT_BYTES as u64).contains(&used_bytes));
+    assert!((LIMIT_BYTES as u64 - 1_000..=LIMIT_BYTES as u64).contains(&used_bytes));
 
     assert_eq!(produce_as(mallory, 0, 1).await, 0);
     assert_eq!(mallory.commit_offset_with_metadata("4000-0", 1, &"m".repeat(4_000)).await, 0);
@@ -115,10 +115,7 @@ async fn user_who_fills_the_state_does_not_stop_existing_work_or_other_users() {
     assert_eq!(transactional.stage_offset(mallory, 1, -1).await, 0);
     assert_eq!(transactional.end_txn(mallory, true).await, 0);
 
-    let alice = &mut Client::authenticated_as(&server, "User:alice");
-    alice.create_topic("v", 3, &[]).await;
-    assert_eq!([produce_as(alice, 1, 0).await, alice.commit_offset("alice", 0).await], [0; 2]);
-    assert_eq!(advance_and_expire(&server, 120 * MINUTE_MS).await.producers, 3);
+    assert_eq!(advance_and_expire(&server, 120 * MINUTE_MS).await.producers, 2);
 
     assert_eq!(mallory.delete_topic("t").await, 0);
     mallory.create_topic("u", 1_000, &[]).await;
@@ -129,10 +126,10 @@ async fn flood_of_producers_is_evicted_once_it_can_no_longer_retry() {
     let server = start_server(Engine::in_memory(), options_with_limit()).0;
     let propose = async |ids| server.broker.propose(new_producers("k", ids)).await.map(|_| ());
     assert_eq!(propose(0..3_400).await, Ok(()));
-    assert_eq!(propose(3_400..4_000).await, Err(WriteError::StateFull));
+    assert_eq!(propose(3_400..4_200).await, Err(WriteError::StateFull));
     assert_eq!(advance_and_expire(&server, 14 * MINUTE_MS).await.producers, 3_400);
     assert!(advance_and_expire(&server, 3 * MINUTE_MS).await.producers < 3_000);
-    assert_eq!(propose(3_400..4_000).await, Ok(()));
+    assert_eq!(propose(3_400..4_200).await, Ok(()));
 }
 
 #[tokio::test]
@@ -158,15 +155,11 @@ fn clustered_broker_counts_its_time_in_service_from_the_last_outage() {
     assert!((1..=10_000).contains(&simulation.read_broker_state(1, Broker::serving_ms)));
 }
 
-/// Proposes commands on behalf of a user with one client id.
-async fn propose_as<'a>(
+async fn propose_commands<'a>(
     server: &ServerState,
-    user: u64,
     commands: impl IntoIterator<Item = Command<'a>>,
 ) -> Result<(), WriteError> {
-    let mut batch: WriteBatch = commands.into_iter().collect();
-    batch.sender = [user, !user];
-    server.broker.propose(batch).await.map(drop)
+    server.broker.propose(commands.into_iter().collect()).await.map(drop)
 }
 
 fn commit_command(group: &str) -> Command<'_> {
@@ -187,14 +180,16 @@ async fn init_issuer(
     TransactionalProducer { transactional_id: id, producer, transaction: 0 }
 }
 
-/// Commits offsets as user 1 until that fails. Returns their groups.
+/// Commits offsets until that fails. Returns their groups.
 async fn fill_with_offsets(server: &ServerState) -> Vec<String> {
     let mut groups = Vec::new();
     for step in [100, 10, 1] {
         loop {
             let next: Vec<_> =
                 (groups.len()..).take(step).map(|number| number.to_string()).collect();
-            if propose_as(server, 1, next.iter().map(|group| commit_command(group))).await.is_err()
+            if propose_commands(server, next.iter().map(|group| commit_command(group)))
+                .await
+                .is_err()
             {
                 break;
             }
@@ -205,27 +200,23 @@ async fn fill_with_offsets(server: &ServerState) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn open_transaction_of_one_user_does_not_lock_out_others() {
+async fn transaction_in_a_full_state_is_bounded_and_can_end() {
     let server = start_server(Engine::in_memory(), options_with_limit()).0;
-    let mallory = init_issuer(&server, "m").await;
-    let alice = init_issuer(&server, "a").await;
+    let issuer = init_issuer(&server, "a").await;
     let groups = fill_with_offsets(&server).await;
-    for group in &groups[..500] {
-        propose_as(&server, 1, [stage_command(mallory, group)]).await.ok();
-    }
-    assert!(server.broker.read(Broker::state_bytes).await.unwrap() < LIMIT_BYTES as u64);
-    assert_eq!(propose_as(&server, 2, [commit_command("alice")]).await, Ok(()));
-    for _ in 0..50 {
-        assert_eq!(propose_as(&server, 2, [stage_command(alice, "alice")]).await, Ok(()));
-        let end = TransactionEnd {
-            issuer: alice,
-            is_commit: true,
-            bumps_epoch: false,
-            new_producer_id: 0,
-            control_record: b"c",
-        };
-        propose_as(&server, 2, [Command::EndTransaction(end)]).await.unwrap();
-    }
+    let stage = async |groups: &[String]| {
+        propose_commands(&server, groups.iter().map(|group| stage_command(issuer, group))).await
+    };
+    assert_eq!(stage(&groups[..100]).await, Ok(()));
+    assert_eq!(stage(&groups[100..200]).await, Err(WriteError::StateFull));
+    let end = TransactionEnd {
+        issuer,
+        is_commit: true,
+        bumps_epoch: false,
+        new_producer_id: 0,
+        control_record: b"c",
+    };
+    assert_eq!(propose_commands(&server, [Command::EndTransaction(end)]).await, Ok(()));
 }
 
 #[tokio::test]
@@ -248,7 +239,7 @@ async fn transaction_has_a_limit_on_partitions_and_on_offsets() {
                     ..Append::new(name, b"v")
                 }),
             });
-            propose_as(&server, 1, commands).await
+            propose_commands(&server, commands).await
         };
         assert_eq!(propose(0..12_000).await, Ok(()));
         assert_eq!(propose(12_000..12_001).await, Err(WriteError::TransactionTooLarge));
@@ -263,7 +254,7 @@ async fn each_transaction_has_a_limit_on_its_size() {
     for id in ["a", "b"] {
         let issuer = init_issuer(&server, id).await;
         let stage = async |names: &[String]| {
-            propose_as(&server, 1, names.iter().map(|name| stage_command(issuer, name))).await
+            propose_commands(&server, names.iter().map(|name| stage_command(issuer, name))).await
         };
         assert_eq!(stage(&names[..150]).await, Ok(()));
         assert_eq!(stage(&names[150..]).await, Err(WriteError::TransactionTooLarge));
@@ -272,28 +263,11 @@ async fn each_transaction_has_a_limit_on_its_size() {
 }
 
 #[tokio::test]
-async fn used_ration_is_forgiven_over_time_but_waiting_does_not_win_the_reserve() {
-    let server = start_server(Engine::in_memory(), options_with_limit()).0;
-    fill_with_offsets(&server).await;
-    for _ in 0..100 {
-        assert_eq!(propose_as(&server, 2, [commit_command("job")]).await, Ok(()));
-        propose_as(&server, 2, [Command::DeleteOffset { group: "job", log: "k" }]).await.unwrap();
-        server.broker.advance_time(MINUTE_MS).await.unwrap();
-    }
-    for number in 0..1_000 {
-        propose_as(&server, 1, [commit_command(&format!("slow{number}"))]).await.ok();
-        server.broker.advance_time(10 * MINUTE_MS).await.unwrap();
-    }
-    let used_bytes = server.broker.read(Broker::state_bytes).await.unwrap();
-    assert!(used_bytes < LIMIT_BYTES as u64 / 64 * 63);
-}
-
-#[tokio::test]
 async fn quotas_and_acls_can_be_set_when_the_state_is_beyond_its_limit() {
     let mut engine = Engine::in_memory();
     engine.write(&new_producers("k", 0..5_000)).unwrap();
     let server = start_server(engine, options_with_limit()).0;
-    assert_eq!(propose_as(&server, 1, [commit_command("g")]).await, Err(WriteError::StateFull));
+    assert_eq!(propose_commands(&server, [commit_command("g")]).await, Err(WriteError::StateFull));
     assert_eq!(
         Client::new(&server)
             .alter_quotas(&[("user", None)], &[("producer_byte_rate", Some(1e6))])
@@ -313,7 +287,7 @@ async fn quotas_and_acls_can_be_set_when_the_state_is_beyond_its_limit() {
                 permission: Permission::Deny,
             },
         });
-        if created == 100 || propose_as(&server, 1, [set_register(&name, b"")]).await.is_err() {
+        if created == 100 || propose_commands(&server, [set_register(&name, b"")]).await.is_err() {
             break;
         }
         created += 1;

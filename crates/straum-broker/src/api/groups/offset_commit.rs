@@ -55,7 +55,6 @@ pub(crate) fn handle(
     };
 
     let validate = group.groups.offset_commit_validator(id, &committer, group.now);
-    batch.sender = context.client.sender(&context.client_id);
     for topic in &request.topics {
         admitted.extend(topic.partitions.iter().map(|partition| {
             let index = partition.partition_index;

@@ -79,7 +79,6 @@ pub(crate) async fn write_changes(
         let id = id.clone();
         let step = step.to_vec();
         let context = call.context.clone();
-        let sender = call.context.client.sender(&call.context.client_id);
         let proposed = call.server.broker.run_in_coordinator(move |coordinator| {
             let mut group = coordinator.group(&id)?;
             // The request may have waited long since it was authorized.
@@ -94,8 +93,7 @@ pub(crate) async fn write_changes(
             let commands = step.iter().map(|Change { log, action }| {
                 Command::Share(ShareCommand { group: &id, log, action: *action })
             });
-            let mut batch: WriteBatch = commands.collect();
-            batch.sender = sender;
+            let batch: WriteBatch = commands.collect();
             Ok::<_, ApiError>(group.propose(batch))
         });
         let written = with_coordinator_timeout(proposed).await??;

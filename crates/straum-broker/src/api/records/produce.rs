@@ -221,7 +221,7 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
     };
     redirect_idempotent_batches(call, &authorizer, &mut topics);
 
-    let sender @ [user, _] = call.context.client.sender(&call.context.client_id);
+    let user = call.context.client.user_hash();
     let propose = |mut topics: Vec<TopicAppends>, is_diskless, backlog: Option<_>| {
         let transactional_id = transactional_id.clone().map(|id| (id, call.context.clone()));
         call.server.broker.propose_with(move |broker| {
@@ -234,7 +234,6 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
             });
             let mut batch = WriteBatch::default();
             batch.set_diskless(is_diskless);
-            batch.sender = sender;
             for partition in topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
                 partition.add_to_write_batch(&mut batch, broker, transaction);
             }

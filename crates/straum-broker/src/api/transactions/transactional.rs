@@ -27,12 +27,7 @@ pub(crate) async fn propose_transaction_write(
     supports_producer_fenced: bool,
     build: impl FnOnce(&Broker) -> WriteBatch + Send + 'static,
 ) -> Result<Result<Outcome, ResponseError>, CloseConnection> {
-    let sender = call.context.client.sender(&call.context.client_id);
-    let proposed = call.server.broker.propose_with(move |broker| {
-        let mut batch = build(broker);
-        batch.sender = sender;
-        (batch, ())
-    });
+    let proposed = call.server.broker.propose_with(move |broker| (build(broker), ()));
     let ((), written) = proposed.await?;
     let outcomes = written.map_err(|error| {
         if error == WriteError::TransactionTooLarge {

@@ -68,7 +68,6 @@ pub(crate) fn handle(
     let max_metadata_len = group.image.group_settings(id).max_offset_metadata_len;
     let has_only_offsets = group.groups.get(id).is_none() && group.exists(id);
     let validate = group.groups.offset_commit_validator(id, &committer, group.now);
-    batch.sender = context.client.sender(&context.client_id);
     for topic in &request.topics {
         admitted.extend(topic.partitions.iter().map(|partition| {
             let index = partition.partition_index;

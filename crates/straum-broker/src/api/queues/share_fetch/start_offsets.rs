@@ -99,7 +99,6 @@ pub(in crate::api) async fn initialize(
             topic.log_name(index).map(|log| Command::Share(ShareCommand { group, log, action })),
         );
     }
-    seeks.sender = call.context.client.sender(&call.context.client_id);
     write(call, group, topic, &seeks, memory).await
 }
 
