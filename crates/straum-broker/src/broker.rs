@@ -17,6 +17,7 @@ pub mod jobs;
 mod lag;
 mod local_loop;
 pub mod offset_expiry;
+mod service_history;
 mod transaction_ends;
 mod transaction_log;
 
@@ -38,6 +39,7 @@ use crate::broker::admission::Admission;
 use crate::broker::cluster_loop::ClusterState;
 use crate::broker::delayed_fetches::DelayedFetches;
 use crate::broker::jobs::RequestScope;
+use crate::broker::service_history::ServiceHistory;
 use crate::broker::transaction_ends::TransactionEnds;
 use crate::cluster::handshake;
 use crate::cluster::history::JournalError;
@@ -225,9 +227,8 @@ pub struct Broker {
     proposed_cluster_id: String,
     now: Now,
     wall_clock_ms: u64,
-    /// When the broker last started or resumed serving clients, by the clock of `now.time_ms`.
-    serving_since_ms: Option<u64>,
-    /// When a cluster's broker last resumed after a long pause, by the same clock.
+    service_history: ServiceHistory,
+    /// When a cluster's broker last resumed after a long pause, by the clock of `now.time_ms`.
     resumed_at_ms: Option<u64>,
     /// How far that clock has been advanced after suspensions, in milliseconds.
     skipped_ms: u64,
@@ -256,6 +257,7 @@ impl Broker {
     ) -> Result<Self, FatalError> {
         let mut broker = Self::new(JournalBackend::Local(Box::new(engine)), options, now)?;
         broker.check_cluster_name()?;
+        broker.begin_service();
         broker.pending_configs = broker.static_configs_write();
 
         if let Some(mut batch) = broker.bootstrap_write() {
@@ -333,7 +335,7 @@ impl Broker {
         // This check comes first, because an unsupported version would explain any other error.
         options.cluster_versions.check(journal.engine())?;
         Ok(Self {
-            serving_since_ms: matches!(journal, JournalBackend::Local(_)).then_some(now.time_ms),
+            service_history: ServiceHistory::default(),
             image: MetadataImage::load(journal.engine(), options.acl_options.clone())?,
             journal,
             coordinator: GroupCoordinator::new(options.memory.groups_bytes),
@@ -446,9 +448,11 @@ impl Broker {
         self.wall_clock_ms
     }
 
-    /// Returns for how long the broker has served clients without interruption, in milliseconds.
-    pub fn serving_ms(&self) -> u64 {
-        self.serving_since_ms.map_or(0, |since_ms| self.now.time_ms.saturating_sub(since_ms))
+    /// Returns the latest time between which and `now_ms` producers were served for `idle_ms`, or
+    /// `None` if they are not known to have been served for that long. Outages and restarts do not
+    /// count. Times are in milliseconds, by the clock of [`now`](Self::now).
+    pub fn idle_cutoff_ms(&self, now_ms: u64, idle_ms: u64) -> Option<u64> {
+        self.service_history.idle_cutoff_ms(now_ms, idle_ms)
     }
 
     /// Returns the cluster membership, or `None` for a standalone broker. Request handlers must not
@@ -643,6 +647,15 @@ impl Broker {
         self.failure = self.failure.take().or(loaded.err());
     }
 
+    /// Starts the service history, once the broker has caught up with its journal.
+    fn begin_service(&mut self) {
+        self.service_history = if self.live_broker_count() == 1 {
+            ServiceHistory::after_restart(self.engine(), self.now.time_ms)
+        } else {
+            ServiceHistory::after_joining(self.engine(), self.now.time_ms)
+        };
+    }
+
     /// Checks that an existing cluster is the one that this broker was started for.
     fn check_cluster_name(&self) -> Result<(), ClusterNameMismatch> {
         match self.image.cluster_id() {
@@ -692,6 +705,7 @@ impl Broker {
     fn set_time(&mut self, now: Now) {
         self.wall_clock_ms = now.time_ms;
         let elapsed_ms = now.elapsed_ms.saturating_sub(self.now.elapsed_ms);
+        self.service_history.on_clock_step(self.now.time_ms, elapsed_ms);
         self.now = Now { time_ms: self.now.time_ms + elapsed_ms, ..now };
         match &mut self.journal {
             JournalBackend::Local(engine) => engine.set_time(self.now),

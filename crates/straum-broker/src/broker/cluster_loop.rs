@@ -222,10 +222,10 @@ impl ClusterLoop {
         if lag_ms >= MAX_PAUSE_MS {
             tracing::warn!(lag_ms, "advancing the broker's time to that of the cluster");
             self.journal_lead_ms -= lag_ms;
+            broker.service_history.interrupt(broker.now.time_ms);
             broker.now.time_ms += lag_ms;
             broker.skipped_ms += lag_ms;
             broker.resumed_at_ms = broker.resumed_at_ms.map(|at_ms| at_ms + lag_ms);
-            broker.serving_since_ms = None; // Active producers now seem idle.
             broker.set_time(now);
         }
     }
@@ -340,12 +340,15 @@ impl ClusterLoop {
         }
         if !self.cluster().is_ready && self.cluster().journal.is_ready() {
             self.broker.check_cluster_name()?;
-            self.cluster().is_ready = self.broker.bootstrap_write().is_none();
+            if self.broker.bootstrap_write().is_none() {
+                self.cluster().is_ready = true;
+                self.broker.begin_service();
+            }
         }
         self.broker.check_failure()?;
         if self.cluster().is_ready {
             if !self.cluster().is_stale {
-                self.broker.serving_since_ms.get_or_insert(self.broker.now.time_ms);
+                self.broker.service_history.resume(self.broker.now.time_ms);
             }
             let fresh_until = Some(self.cluster().journal.fresh_until());
             self.mailbox.publish_image(&self.broker.image, fresh_until);
@@ -471,7 +474,7 @@ impl ClusterLoop {
         self.cluster().is_stale = is_stale;
         self.broker.reconcile_shards();
         if is_stale {
-            self.broker.serving_since_ms = None;
+            self.broker.service_history.interrupt(now.time_ms);
             tracing::warn!("lost contact with the storage; rejecting client requests");
             self.broker.delayed_fetches.get_mut().wake_all();
         } else {

@@ -574,6 +574,13 @@ impl<F: FileSystem> Engine<F> {
         self.state.oldest_transactional_id_ms()
     }
 
+    /// Returns the latest time up to `until_ms` at which a producer or a transactional id was last
+    /// used, in Unix milliseconds, to within a second. Aborts do not count, because a timeout causes
+    /// them without any producer.
+    pub fn last_producer_write_ms(&self, until_ms: u64) -> Option<u64> {
+        self.state.last_producer_write_ms(until_ms)
+    }
+
     /// Returns the version and value of a register.
     pub fn register(&self, name: &str) -> Option<(RegisterVersion, &[u8])> {
         let register = self.state.registers.get(name)?;

@@ -179,6 +179,14 @@ impl State {
         self.producers_by_age.first().map(|(step, _)| (step + 1).saturating_mul(AGE_STEP_MS))
     }
 
+    /// Returns the latest time up to `until_ms` of any producer's last append to a log, in Unix
+    /// milliseconds, rounded down to [`AGE_STEP_MS`].
+    pub(crate) fn last_append_ms(&self, until_ms: u64) -> Option<u64> {
+        let last_key = ProducerKey { log_id: LogId::MAX, producer_id: u64::MAX };
+        let mut earlier = self.producers_by_age.range(..=(until_ms / AGE_STEP_MS, last_key));
+        earlier.next_back().map(|(step, _)| step * AGE_STEP_MS)
+    }
+
     pub(super) fn expire_producers(&mut self, expiration: Expiration) -> Outcome {
         for _ in 0..expiration.max_count {
             let is_due = self.oldest_producer_ms().is_some_and(|ms| ms <= expiration.time_ms);

@@ -350,6 +350,17 @@ impl State {
         self.idle_transactions.first().map(|(time_ms, _)| *time_ms)
     }
 
+    /// See [`Engine::last_producer_write_ms`](crate::Engine::last_producer_write_ms).
+    pub(crate) fn last_producer_write_ms(&self, until_ms: u64) -> Option<u64> {
+        let appended_ms = self.last_append_ms(until_ms);
+        let first = (appended_ms.unwrap_or(0), Arc::<str>::from(""));
+        let end = (until_ms.saturating_add(1), Arc::<str>::from(""));
+        let was_aborted =
+            |id: &str| self.transaction(id).is_some_and(|last| last.was_committed == Some(false));
+        let updated = self.idle_transactions.range(first..end).rfind(|(_, id)| !was_aborted(id));
+        updated.map(|(time_ms, _)| *time_ms).or(appended_ms)
+    }
+
     pub(super) fn expire_transactional_ids(&mut self, expiration: Expiration) -> Outcome {
         for _ in 0..expiration.max_count {
             if self.oldest_transactional_id_ms().is_none_or(|ms| ms > expiration.time_ms) {

@@ -63,11 +63,11 @@ async fn ids_expire_as_configured() {
     let server = in_memory_server();
     let client = &mut Client::new(&server);
     assert_eq!(produce_as(client, 1, 0).await, 0);
-    server.broker.propose(new_producers("more than a slice", 0..4_999)).await.unwrap();
+    server.broker.propose(new_producers("more than a slice", 0..14_999)).await.unwrap();
     let mut idle = TxnProducer::new(client, "idle", 2).await;
     let size = advance_and_expire(&server, 23 * 60 * MINUTE_MS).await;
-    assert_eq!((size.producers, size.transactional_ids), (5_000, 1));
-    assert!(server.metrics.to_open_metrics().contains("straum_producer_ids 5000\n"));
+    assert_eq!((size.producers, size.transactional_ids), (15_000, 1));
+    assert!(server.metrics.to_open_metrics().contains("straum_producer_ids 15000\n"));
 
     assert_eq!(produce_as(client, 2, 0).await, 0);
     TxnProducer::new(client, "recent", 2).await;
@@ -132,27 +132,69 @@ async fn flood_of_producers_is_evicted_once_it_can_no_longer_retry() {
     assert_eq!(propose(3_400..4_200).await, Ok(()));
 }
 
-#[tokio::test]
-async fn producers_get_time_to_retry_after_an_outage() {
+/// Starts a broker whose producers last wrote in the past. Each element is a number of minutes ago,
+/// and how many producers wrote then.
+fn restart_with_producers(writes: &[(u64, u64)]) -> Arc<ServerState> {
     let mut engine = Engine::in_memory();
     let now = straum_engine::system::now();
-    engine.set_time(Now { time_ms: now.time_ms - 60 * MINUTE_MS, ..now });
-    engine.write(&new_producers("k", 0..3_400)).unwrap();
-    let server = start_server(engine, options_with_limit()).0;
-    assert_eq!(advance_and_expire(&server, 14 * MINUTE_MS).await.producers, 3_400);
-    assert!(advance_and_expire(&server, 2 * MINUTE_MS).await.producers < 3_000);
+    for (minutes, count) in writes {
+        engine.set_time(Now { time_ms: now.time_ms - minutes * MINUTE_MS, ..now });
+        engine.write(&new_producers(&minutes.to_string(), 0..*count)).unwrap();
+    }
+    start_server(engine, options_with_limit()).0
+}
+
+#[tokio::test]
+async fn producers_get_time_to_retry_after_an_outage() {
+    // The longer outage exceeds `producer.id.expiration.ms`.
+    for outage_minutes in [60, 3_000] {
+        let server = restart_with_producers(&[(outage_minutes, 3_400)]);
+        assert_eq!(advance_and_expire(&server, 14 * MINUTE_MS).await.producers, 3_400);
+        assert!(advance_and_expire(&server, 2 * MINUTE_MS).await.producers < 3_000);
+    }
+}
+
+#[tokio::test]
+async fn idle_time_before_and_after_an_outage_adds_up() {
+    let server = restart_with_producers(&[(180, 100), (130, 200), (120, 3_400)]);
+    assert_eq!(advance_and_expire(&server, 0).await.producers, 3_600);
+    assert_eq!(advance_and_expire(&server, 4 * MINUTE_MS).await.producers, 3_600);
+    assert_eq!(advance_and_expire(&server, 2 * MINUTE_MS).await.producers, 3_400);
+}
+
+/// Returns how long ago a producer must have written to count as idle for `idle_ms`.
+fn required_age_ms(simulation: &mut Simulation, port: u16, idle_ms: u64) -> Option<u64> {
+    simulation.read_broker_state(port, move |broker| {
+        let now_ms = broker.now().time_ms;
+        Some(now_ms - broker.idle_cutoff_ms(now_ms, idle_ms)?)
+    })
 }
 
 #[test]
-fn clustered_broker_counts_its_time_in_service_from_the_last_outage() {
+fn storage_outage_does_not_count_as_idle_time() {
     let mut simulation = Simulation::start_balanced(1);
-    simulation.advance(Duration::from_secs(20));
-    assert!(simulation.read_broker_state(1, Broker::serving_ms) >= 20_000);
+    simulation.advance(Duration::from_secs(30));
+    assert_eq!(required_age_ms(&mut simulation, 1, 30_000), Some(30_000));
     simulation.set_store_unreachable(1, true);
-    simulation.advance(Duration::from_secs(20));
+    simulation.advance(Duration::from_secs(30));
     simulation.set_store_unreachable(1, false);
     simulation.advance(Duration::from_secs(10));
-    assert!((1..=10_000).contains(&simulation.read_broker_state(1, Broker::serving_ms)));
+    assert!(required_age_ms(&mut simulation, 1, 30_000) >= Some(45_000));
+}
+
+#[test]
+#[ignore = "slow"]
+fn joining_broker_counts_only_the_minutes_in_which_producers_wrote() {
+    let mut simulation = Simulation::start_balanced(1);
+    let first = simulation.server(1).broker.clone();
+    // For all that the joining broker knows, the long gap was an outage.
+    for (id, gap_seconds) in [(0, 61), (1, 61), (2, 180), (3, 0)] {
+        simulation.wait_for(first.propose(new_producers("k", id..id + 1))).unwrap();
+        simulation.advance(Duration::from_secs(gap_seconds));
+    }
+    let port = simulation.start_broker();
+    let age_ms = required_age_ms(&mut simulation, port, 2 * MINUTE_MS).unwrap();
+    assert!((3 * MINUTE_MS..5 * MINUTE_MS).contains(&age_ms), "{age_ms}");
 }
 
 async fn propose_commands<'a>(
@@ -436,7 +478,7 @@ fn broker_follows_the_time_of_the_cluster_after_a_suspension_but_not_beyond_its_
         simulation.advance(Duration::from_secs(2));
         simulation.suspend(2, Duration::from_secs(20));
         simulation.advance(Duration::from_secs(25));
-        assert!(simulation.read_broker_state(2, Broker::serving_ms) <= 5_000);
+        assert!(required_age_ms(simulation, 2, 6_000).is_none_or(|age_ms| age_ms >= 20_000));
         for jump_ms in [0, 60 * MINUTE_MS] {
             let time_ms = simulation.wait_for({
                 let peer = peer.clone();

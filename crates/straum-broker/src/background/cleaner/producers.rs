@@ -12,8 +12,9 @@ use crate::metrics::Metrics;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The maximum number of items that one command deletes.
-const MAX_COUNT: u32 = 2_000;
+/// The maximum number of items that one command deletes. Commands follow each other, so on object
+/// storage, this allows some 30,000 items a second.
+const MAX_COUNT: u32 = 10_000;
 
 /// How long at most an expired item waits to be deleted in one write with later items, in
 /// milliseconds. It is Kafka's `producer.id.expiration.check.interval.ms`.
@@ -69,7 +70,8 @@ pub async fn expire_idle_ids(broker: &BrokerHandle, metrics: &Metrics) -> Result
     }
 }
 
-/// Builds the next write. Unless `has_started`, it is empty until an item is well overdue.
+/// Builds the next write. Unless `has_started` or memory is scarce, it is empty until an item is
+/// well overdue.
 fn plan_slice(broker: &Broker, now_ms: u64, has_started: bool) -> WriteBatch {
     let engine = broker.engine();
     let configs = broker.image().broker_configs();
@@ -78,11 +80,14 @@ fn plan_slice(broker: &Broker, now_ms: u64, has_started: bool) -> WriteBatch {
     let is_scarce = broker.state_bytes() > limit_bytes / 4 * 3;
     let plan = |oldest_ms: Option<u64>, expiration_ms: u64, min_idle_ms, bytes| {
         let is_large = bytes > limit_bytes / MIN_EVICTED_DIVISOR;
-        // During an outage, a producer only seems idle: it is waiting to retry.
-        let must_evict = is_scarce && is_large && broker.serving_ms() >= min_idle_ms;
-        let idle_ms = if must_evict { expiration_ms.min(min_idle_ms) } else { expiration_ms };
-        let delay_ms = if has_started { 0 } else { MAX_DELAY_MS.min(idle_ms / DELAY_DIVISOR) };
-        let time_ms = now_ms.checked_sub(idle_ms)?;
+        let must_evict = is_scarce && is_large;
+        // An outage can also outlast the expiration time, so this applies to expiry too.
+        let mut time_ms = broker.idle_cutoff_ms(now_ms, expiration_ms.min(min_idle_ms))?;
+        if !must_evict {
+            time_ms = time_ms.min(now_ms.checked_sub(expiration_ms)?);
+        }
+        let is_urgent = has_started || must_evict;
+        let delay_ms = if is_urgent { 0 } else { MAX_DELAY_MS.min(expiration_ms / DELAY_DIVISOR) };
         let is_due = oldest_ms?.saturating_add(delay_ms) <= time_ms;
         (is_due && (must_evict || broker.runs_maintenance()))
             .then_some(Expiration { time_ms, max_count: MAX_COUNT })
