@@ -35,7 +35,7 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use member::MemberInfo;
-use memory::{Allowance, Growth};
+use memory::Allowance;
 use partitions::PartitionId;
 use share::ShareGroup;
 pub use share::share_group_register;
@@ -227,11 +227,7 @@ impl AnyGroup {
     ) {
         if let Self::Consumer(group) = self
             && let Some(classic) = group.to_classic_group(image, now_ms)
-            && allowance.admits(
-                group.memory_bytes(),
-                classic.memory_bytes(),
-                Growth::ExistingMember,
-            )
+            && allowance.admits(group.memory_bytes(), classic.memory_bytes())
         {
             *self = Self::Classic(classic);
         }
@@ -400,7 +396,7 @@ impl Groups {
                     let added = upgraded.memory_bytes().saturating_sub(classic.memory_bytes());
                     // An upgrade needs free memory even if it adds no bytes, because it resets
                     // `admitted_bytes`, which caps the growth of a group that has no free memory.
-                    if !allowance.admits(0, added.max(1), Growth::ExistingMember) {
+                    if !allowance.admits(0, added.max(1)) {
                         let reason = "the upgraded group would exceed the memory limit";
                         return Err((ResponseError::GroupMaxSizeReached, reason));
                     }
@@ -459,7 +455,7 @@ impl Groups {
         now: Now,
     ) -> Result<(), ResponseError> {
         self.update_or_create(id, client.tenant(), now, |group, allowance| {
-            if !allowance.admits(0, size_of::<ShareGroup>(), Growth::NewGroup) {
+            if !allowance.admits(0, size_of::<ShareGroup>()) {
                 return Err(ResponseError::GroupMaxSizeReached);
             }
             *group = AnyGroup::Share(ShareGroup::default());

@@ -26,7 +26,7 @@ use uuid::Uuid;
 
 use super::lag::Assignments;
 use super::member::{MemberInfo, Members, Upserted};
-use super::memory::{Allowance, Growth};
+use super::memory::Allowance;
 use super::rebalance_log::{Change, Reason};
 use super::stored::{RegisterChange, StoredGroup, StoredMember};
 use super::{
@@ -476,7 +476,7 @@ impl ClassicGroup {
             old_bytes += assignment_memory_bytes(&member.state.assignment);
             new_bytes += assignment_memory_bytes(assignment(member));
         }
-        if !allowance.admits(old_bytes, new_bytes, Growth::ExistingMember) {
+        if !allowance.admits(old_bytes, new_bytes) {
             return Err(ResponseError::GroupMaxSizeReached);
         }
 

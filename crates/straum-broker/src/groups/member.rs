@@ -15,7 +15,7 @@ use straum_protocol::consumer_protocol::{MAX_TOPIC_NAMES, TopicNames, read_subsc
 use straum_protocol::convert::lossless_cast;
 
 use super::assignor::Assignor;
-use super::memory::{Allowance, Growth, allocated_bytes};
+use super::memory::{Allowance, allocated_bytes};
 use super::rebalance_log::{Change, Reason};
 use super::stored::{
     ASSIGNMENT_SUFFIX, EMPTY_REGISTER_BYTES, REGISTER_BYTES, Reader, RegisterChange, StoredMember,
@@ -424,21 +424,16 @@ impl<S: MemberState> Members<S> {
         allowance: Allowance,
     ) -> Result<Allowance, ResponseError> {
         let predecessor = self.predecessor(&info.id, info.instance_id.as_ref());
-        let growth = match predecessor {
-            Some(_) => Growth::ExistingMember,
-            None if self.len() >= allowance.max_members => {
-                return Err(ResponseError::GroupMaxSizeReached);
-            }
-            None if self.is_empty() => Growth::NewGroup,
-            None => Growth::NewMember,
-        };
+        if predecessor.is_none() && self.len() >= allowance.max_members {
+            return Err(ResponseError::GroupMaxSizeReached);
+        }
 
         // A predecessor passes on its state, so only a new member is charged for that.
         let old_bytes = predecessor.map_or(0, |member| Self::MEMBER_BYTES + member.info_bytes);
         let state_bytes = if predecessor.is_none() { S::default().memory_bytes() } else { 0 };
         let new_bytes = Self::MEMBER_BYTES + info.memory_bytes() + state_bytes;
         let fits = info.lengths().sum::<usize>() <= MAX_MEMBER_BYTES
-            && allowance.admits(old_bytes, new_bytes, growth);
+            && allowance.admits(old_bytes, new_bytes);
         if !fits {
             return Err(ResponseError::GroupMaxSizeReached);
         }

@@ -16,7 +16,7 @@ use straum_protocol::batch::StaticApiError;
 use straum_protocol::convert::lossless_cast;
 
 use super::member::{Member, MemberInfo, MemberState, Members, Upserted, subscribed_topic_names};
-use super::memory::{Allowance, Growth, allocated_bytes};
+use super::memory::{Allowance, allocated_bytes};
 use super::partitions::{PartitionRange, PartitionSet};
 use super::rebalance_log::{Change, Reason};
 use super::stored::{
@@ -229,7 +229,7 @@ impl ShareGroup {
         let allowance = self.members.admit(&info, allowance).map_err(|_| GROUP_TOO_LARGE)?;
         let assigned = assign(&info, image);
         let old_bytes = self.members.get(&info.id).map_or(0, |old| old.state.memory_bytes());
-        if !allowance.admits(old_bytes, assignment_bytes(&assigned), Growth::ExistingMember) {
+        if !allowance.admits(old_bytes, assignment_bytes(&assigned)) {
             return Err(GROUP_TOO_LARGE);
         }
 
@@ -256,7 +256,7 @@ impl ShareGroup {
         let assigned = assign(member.info(), image);
         let old_bytes = member.state.memory_bytes();
         let new_bytes = assignment_bytes(&assigned);
-        if allowance.admits(old_bytes, new_bytes, Growth::ExistingMember) {
+        if allowance.admits(old_bytes, new_bytes) {
             member.state.topics_version = version;
             if assigned != member.state.assigned {
                 let change = reassign(member, assigned, Reason::PartitionsChanged, &mut self.epoch);

@@ -356,8 +356,7 @@ impl Groups {
 
         let was_empty = !tracked.group.has_members();
         let payer = if was_empty { &tenant } else { &tracked.tenant };
-        let allowance = self.memory.allowance(payer, tracked.memory_bytes);
-        let outcome = tracked.change_and_log(allowance, change);
+        let outcome = tracked.change_and_log(self.memory.allowance(payer), change);
         if was_empty && tracked.measure_bytes() > tracked.memory_bytes {
             self.memory.recharge(&tracked.tenant, mem::take(&mut tracked.memory_bytes), 0);
             tracked.tenant = tenant;
@@ -376,7 +375,7 @@ impl Groups {
         let shard = Shard::for_id(id);
         let groups = Some(&mut self.shards[shard.index()]).filter(|groups| !groups.is_restoring)?;
         let tracked = groups.by_id.get_mut(id)?;
-        let allowance = self.memory.allowance(&tracked.tenant, tracked.memory_bytes);
+        let allowance = self.memory.allowance(&tracked.tenant);
         let outcome = tracked.change_and_log(allowance, change);
         self.finish_update(shard, id, now);
         Some(outcome)

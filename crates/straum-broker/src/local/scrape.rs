@@ -202,8 +202,8 @@ fn measure_broker(broker: &Broker) -> Measurements {
     out.add(
         "straum_group_memory_limit_bytes",
         groups.memory().limit_bytes(),
-        "The allotment of `--memory` for groups, in bytes. The heaviest tenant is rejected from \
-         about 85 % of it",
+        "The allotment of `--memory` for groups, in bytes. One user may take seven eighths of \
+         it",
     );
     out
 }

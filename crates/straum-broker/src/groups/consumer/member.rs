@@ -3,7 +3,7 @@
 use bytes::BufMut;
 
 use crate::groups::member::{Member, MemberInfo, MemberState};
-use crate::groups::memory::{Allowance, Growth, allocated_bytes};
+use crate::groups::memory::{Allowance, allocated_bytes};
 use crate::groups::partitions::{PartitionId, PartitionRange, PartitionSet, Split};
 use crate::groups::stored::{Reader, put_partitions};
 use crate::groups::work::PlanError;
@@ -163,7 +163,7 @@ impl ConsumerMember {
         let Split { inside: withheld, outside: free } = missing.split(held_by_others);
         let old_bytes = state.memory_bytes();
         state.assigned.extend(&free, epoch);
-        if !allowance.admits(old_bytes, state.memory_bytes(), Growth::ExistingMember) {
+        if !allowance.admits(old_bytes, state.memory_bytes()) {
             // Each range records the epoch in which it was assigned, and only adjacent ranges of
             // one epoch merge. Giving all of them the new epoch therefore saves memory. The price
             // is that an offset commit in flight, which has an older epoch, has to be retried.

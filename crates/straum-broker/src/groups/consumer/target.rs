@@ -10,7 +10,7 @@ use uuid::Uuid;
 use super::ConsumerGroup;
 use super::member::{ConsumerMember, SubscriptionStatus};
 use crate::groups::assignor::Assignor;
-use crate::groups::memory::{Allowance, Growth};
+use crate::groups::memory::Allowance;
 use crate::groups::partitions::PartitionRange;
 use crate::groups::planner::{AssignmentJob, AssignmentOutcome, MEMBER_WORK, Plan, Subscriber};
 use crate::groups::rebalance_log::{Change, Reason};
@@ -269,14 +269,14 @@ impl ConsumerGroup {
 
         // Splits and pending revocations need no free memory, so that a group can always rebalance.
         // To keep them from adding up, a group without free memory may grow only by half.
-        let admits = |old, new| allowance.admits(old, new, Growth::ExistingMember);
-        let has_free_memory = admits(0, 1);
+        let has_free_memory = allowance.admits(0, 1);
         let bytes = self.memory_bytes();
         let least_bytes = self.target.admitted_bytes.unwrap_or(bytes).min(bytes);
         self.target.admitted_bytes = (!has_free_memory).then_some(least_bytes);
         let has_grown_by_half = !has_free_memory && bytes > least_bytes / 2 * 3;
         if has_grown_by_half
-            || !admits(old_ranges * RANGE_WITH_TOPIC_BYTES, new_ranges * RANGE_WITH_TOPIC_BYTES)
+            || !allowance
+                .admits(old_ranges * RANGE_WITH_TOPIC_BYTES, new_ranges * RANGE_WITH_TOPIC_BYTES)
         {
             return Err("the group's assignment exceeds the memory limit");
         }

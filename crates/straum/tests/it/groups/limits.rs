@@ -192,23 +192,22 @@ fn small_groups_with_patterns_cost_about_two_kilobytes() {
 }
 
 #[test]
-fn heaviest_groups_and_tenants_are_rejected_first() {
-    let mut fixture = Fixture::new(2 << 20);
+fn one_tenant_may_take_seven_eighths_of_the_memory() {
+    const LIMIT_BYTES: usize = 2 << 20;
+    let mut fixture = Fixture::new(LIMIT_BYTES);
     let request = join_request("old", Bytes::new());
     let member_id = fixture.rebalance(&request, b"").member_id;
-    assert!(fixture.fill("large", 50_000) > 10);
-    assert!(fixture.fill("small", 0) > 0, "small groups of the same host still fit");
+    fixture.fill("large", 50_000);
+    fixture.fill("small", 0);
+    let used_bytes = fixture.groups().memory().used_bytes();
+    assert!(used_bytes.abs_diff(LIMIT_BYTES / 8 * 7) < 4_000, "{used_bytes}");
 
     fixture.rebalance(&request.with_member_id(member_id), b"a small assignment");
     fixture.heartbeat(("large0", "m", 2), "orders0", 50_000).unwrap();
     fixture.heartbeat(("large0", "m", 0), "orders0", 50_000).unwrap();
-    fixture.heartbeat(("small0", "second", 0), "orders0", 0).unwrap();
-    for host in ["/10.0.0.2", "/10.0.0.3", "/10.0.0.4", "/10.0.0.5"] {
-        fixture.host = host;
-        assert!(fixture.fill(host, 0) > 0, "{host} is locked out");
-    }
-    let memory = fixture.groups().memory();
-    assert!(memory.used_bytes() <= memory.limit_bytes());
+    fixture.host = "/10.0.0.2";
+    assert!(fixture.fill("other", 0) > 100);
+    assert!(fixture.groups().memory().used_bytes().abs_diff(LIMIT_BYTES) < 4_000);
 }
 
 #[test]
