@@ -11,7 +11,7 @@ use crate::names::MAX_TOPIC_NAME_BYTES;
 
 /// The maximum number of topics that a member subscribes to by name, or reports as owned in the
 /// classic protocol.
-pub const MAX_TOPIC_NAMES: usize = 20_000;
+pub const MAX_TOPIC_NAMES: usize = 100_000;
 
 /// Topic names as a subscription encodes them: each has a 16-bit length.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]

@@ -35,9 +35,9 @@ use super::{
 use crate::metadata::group_configs::GroupSettings;
 use crate::metadata::image::MetadataImage;
 
-/// The maximum size of the assignments in a `SyncGroup` request, in bytes. They are written in one
-/// step. Kafka allows about 1 MB.
-const MAX_ASSIGNMENTS_BYTES: usize = 4 * 1024 * 1024;
+/// The maximum size of the assignments in a `SyncGroup` request, in bytes. They are one write
+/// batch, which a cluster journal limits to 24 MiB. Kafka allows about 1 MB.
+const MAX_ASSIGNMENTS_BYTES: usize = 16 * 1024 * 1024;
 
 /// The maximum number of assignments in a `SyncGroup` request. It exceeds the number of members,
 /// because members may have left since the leader got their list.

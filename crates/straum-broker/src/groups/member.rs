@@ -25,7 +25,7 @@ use super::{ClientInfo, copy_str};
 
 /// The maximum size of a member's ids, subscription and metadata, in bytes. Kafka allows about 1 MB
 /// per group, but a client sends its subscription once per assignor.
-const MAX_MEMBER_BYTES: usize = 2 * 1024 * 1024;
+const MAX_MEMBER_BYTES: usize = 8 * 1024 * 1024;
 
 /// The maximum number of protocols of a classic member. Clients have up to four.
 const MAX_PROTOCOLS: usize = 16;

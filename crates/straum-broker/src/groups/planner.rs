@@ -20,9 +20,6 @@ use crate::metadata::image::MetadataImage;
 use crate::metadata::patterns::{self, PatternError, Verdict, run_dfa};
 use crate::metadata::topics::Topic;
 
-/// The maximum number of topics of a consumer group. One member may get them all in one response.
-const MAX_TOPICS: usize = 65_536;
-
 /// The maximum number of topics of a group's different subscriptions, added up.
 const MAX_SUBSCRIBED_TOPICS: usize = 2_000_000;
 
@@ -189,7 +186,7 @@ impl AssignmentJob {
                 class
             });
             subscriptions.classes[class].extend(members);
-            if topic_indexes.len() > MAX_TOPICS || subscribed_topics > MAX_SUBSCRIBED_TOPICS {
+            if subscribed_topics > MAX_SUBSCRIBED_TOPICS {
                 return Err("the group subscribes to too many topics");
             }
         }

@@ -88,7 +88,7 @@ pub(super) const DISKLESS_ENABLE: &str = "diskless.enable";
 pub const CLEANER_ENABLE: &str = "log.cleaner.enable";
 
 /// The maximum number of members of a group. A request may visit all of them.
-pub(crate) const MAX_GROUP_MEMBERS: u16 = 2_000;
+pub(crate) const MAX_GROUP_MEMBERS: u16 = 10_000;
 
 impl ConfigDef {
     /// Returns whether the config is reported only if it is set, because Apache Kafka lacks it or

@@ -218,7 +218,7 @@ fn record_validation_does_not_block_other_clients() {
 async fn oversized_member_metadata_is_rejected() {
     let mut client = Client::new(&in_memory_server());
     let protocol = JoinGroupRequestProtocol::default().with_name(str_bytes("range"));
-    for (bytes, code) in [(2_000_000, 0), (3_000_000, ResponseError::GroupMaxSizeReached.code())] {
+    for (bytes, code) in [(8_000_000, 0), (9_000_000, ResponseError::GroupMaxSizeReached.code())] {
         let request = JoinGroupRequest::default()
             .with_group_id(group_id(&bytes.to_string()))
             .with_session_timeout_ms(10_000)

@@ -15,12 +15,9 @@ use super::{CONSUMER_PROTOCOL_TYPE, ClassicGroup, ClassicGroupState};
 use crate::groups::copy_str;
 use crate::groups::member::{Member, MemberState, Members};
 
-/// The maximum size of the subscriptions of a group that is upgraded, in bytes.
-const MAX_UPGRADED_SUBSCRIPTION_BYTES: usize = 2 * 1024 * 1024;
-
-/// The maximum size of the owned partitions that one request resolves, in bytes: about 60,000
-/// partitions, or 10,000 topics.
-pub(in crate::groups) const MAX_RESOLVED_BYTES: usize = 256 * 1024;
+/// The maximum size of the owned partitions that one request resolves, in bytes: about 30,000
+/// topics. An upgrade stores them in one write batch, where they can take six times as much.
+pub(in crate::groups) const MAX_RESOLVED_BYTES: usize = 2 * 1024 * 1024;
 
 /// Why a group whose assignments carry user data cannot be upgraded: the broker can only assign
 /// partitions. The wording is Kafka's.
@@ -85,7 +82,6 @@ impl ClassicGroup {
         now_ms: u64,
     ) -> Result<Members<S>, StaticApiError> {
         let is_consumer = *self.protocol_type == *CONSUMER_PROTOCOL_TYPE;
-        let mut subscription_bytes = 0;
         let mut owned_bytes = 0;
         let mut reason = "its members are not consumers, or have too many topics.";
         let migrate = |member: &ClassicMember| {
@@ -98,11 +94,8 @@ impl ClassicGroup {
             }
             let is_completing = self.state == ClassicGroupState::CompletingRebalance;
             let owned = if is_completing { subscription.owned } else { assigned };
-            subscription_bytes += subscription.topics.0.len() + subscription.owned.encoded_bytes();
             owned_bytes += owned.encoded_bytes().max(assigned.encoded_bytes());
-            let is_convertible = is_consumer
-                && subscription_bytes <= MAX_UPGRADED_SUBSCRIPTION_BYTES
-                && owned_bytes <= MAX_RESOLVED_BYTES;
+            let is_convertible = is_consumer && owned_bytes <= MAX_RESOLVED_BYTES;
             is_convertible.then(|| state(owned))
         };
         self.members.migrate(migrate, now_ms).ok_or((ResponseError::GroupIdNotFound, reason))

@@ -535,11 +535,11 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
     ),
     broker_only_def(
         "group.consumer.max.size",
-        "2000",
+        "10000",
         GROUP_SIZES,
         Supported(
             "The maximum number of members of a group that uses the consumer group protocol \
-             (KIP-848), up to 2,000. Kafka has no limit by default.",
+             (KIP-848), up to 10,000. Kafka has no limit by default.",
         ),
     ),
     broker_only_def(
@@ -577,10 +577,10 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
     ),
     broker_only_def(
         "group.max.size",
-        "2000",
+        "10000",
         GROUP_SIZES,
         Supported(
-            "The maximum number of members of a classic group, up to 2,000. Kafka has no limit by \
+            "The maximum number of members of a classic group, up to 10,000. Kafka has no limit by \
              default.",
         ),
     ),
@@ -646,7 +646,8 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
         "2000",
         GROUP_SIZES,
         Supported(
-            "The maximum number of members of a share group, up to 2,000. Kafka's default is 200.",
+            "The maximum number of members of a share group, up to 10,000. Kafka's default is \
+             200.",
         ),
     ),
     broker_only_def(

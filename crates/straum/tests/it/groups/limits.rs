@@ -12,6 +12,7 @@ use kafka_protocol::messages::{
 };
 use straum_broker::groups::coordinator::GroupCoordinator;
 use straum_broker::groups::{AnyGroup, ClientInfo, Groups};
+use straum_broker::limits::allotments::MemoryAllotments;
 use straum_broker::metadata::acls::AclOptions;
 use straum_broker::metadata::clients::ANONYMOUS;
 use straum_broker::metadata::configs::TopicConfigs;
@@ -23,6 +24,7 @@ use uuid::Uuid;
 
 use super::{MEMORY_BYTES, now_at};
 use crate::common::{group_id, str_bytes, topic_name};
+use crate::simulated::Simulation;
 
 /// A coordinator that owns all shards, on a clock that the test advances.
 struct Fixture {
@@ -208,6 +210,92 @@ fn one_tenant_may_take_seven_eighths_of_the_memory() {
     fixture.host = "/10.0.0.2";
     assert!(fixture.fill("other", 0) > 100);
     assert!(fixture.groups().memory().used_bytes().abs_diff(LIMIT_BYTES) < 4_000);
+}
+
+/// Returns a subscription to `count` topics whose names have 50 bytes.
+fn subscription_to_topics(count: u32) -> Bytes {
+    let mut subscription = vec![0, 0];
+    subscription.put_u32(count);
+    for number in 0..count {
+        subscription.put_u16(50);
+        subscription.extend(format!("{number:050}").bytes());
+    }
+    subscription.put_i32(-1);
+    subscription.into()
+}
+
+/// Takes a classic group `g` through its first rebalance, and reloads it from its registers. Like
+/// Java's consumer, each member offers two assignors.
+fn start_large_group(member_count: usize, topic_count: u32, assignment_bytes: usize) -> Fixture {
+    let mut fixture = Fixture::new(MemoryAllotments::default().heap_bytes() / 6);
+    let mut request = join_request("g", subscription_to_topics(topic_count));
+    request.protocols.push(request.protocols[0].clone().with_name(str_bytes("sticky")));
+    let mut pending = Vec::new();
+    for _ in 0..member_count {
+        let client = fixture.client();
+        let groups = fixture.coordinator.groups_mut();
+        pending.push(groups.join(&request, 3, client, &fixture.image, now_at(0)).unwrap());
+        fixture.save();
+    }
+    fixture.advance(200);
+    let responses = pending.iter_mut().map(|response| response.try_recv().unwrap());
+    let leader = responses.max_by_key(|response| response.members.len()).unwrap();
+    assert_eq!(leader.members.len(), member_count);
+
+    let assignments = leader.members.iter().map(|member| {
+        SyncGroupRequestAssignment::default()
+            .with_member_id(member.member_id.clone())
+            .with_assignment(vec![0; assignment_bytes].into())
+    });
+    let sync = SyncGroupRequest::default()
+        .with_group_id(request.group_id.clone())
+        .with_member_id(leader.member_id.clone())
+        .with_generation_id(leader.generation_id)
+        .with_assignments(assignments.collect());
+    fixture.coordinator.groups_mut().sync(&sync, &fixture.image, now_at(200)).unwrap();
+    fixture.save();
+
+    fixture.reconcile(false);
+    fixture.advance(0);
+    fixture.reconcile(true);
+    let group = fixture.groups().get(&request.group_id).unwrap();
+    assert_eq!((group.state(), group.member_count()), ("Stable", member_count));
+    fixture
+}
+
+#[test]
+#[ignore = "slow"]
+fn large_groups_fit_in_the_default_budget() {
+    start_large_group(100, 2_000, 100_000);
+    start_large_group(2_500, 1, 100);
+    start_large_group(2, 50_000, 100);
+}
+
+#[test]
+#[ignore = "slow"]
+fn group_with_large_subscriptions_can_be_upgraded() {
+    let mut fixture = start_large_group(30, 2_000, 0);
+    fixture.heartbeat(("g", "new", 0), "orders0", 0).unwrap();
+    assert!(matches!(fixture.groups().get(&group_id("g")), Some(AnyGroup::Consumer(_))));
+}
+
+#[test]
+#[ignore = "slow"]
+fn largest_member_and_assignment_fit_in_a_cluster_journal() {
+    Simulation::run_on_each_journal(1, |simulation| {
+        let joined = simulation.call(1, join_request("g", vec![0; 8_000_000].into()), 3).unwrap();
+        assert_eq!(joined.error_code, 0);
+        let assignment = SyncGroupRequestAssignment::default()
+            .with_member_id(joined.member_id.clone())
+            .with_assignment(vec![0; 16_000_000].into());
+        let sync = SyncGroupRequest::default()
+            .with_group_id(group_id("g"))
+            .with_member_id(joined.member_id)
+            .with_generation_id(joined.generation_id)
+            .with_assignments(vec![assignment]);
+        let synced = simulation.call(1, sync, 3).unwrap();
+        assert_eq!((synced.error_code, synced.assignment.len()), (0, 16_000_000));
+    });
 }
 
 #[test]

@@ -67,7 +67,7 @@ async fn members_get_all_partitions_of_their_topics_and_survive_restart() {
 async fn rejected_heartbeats_create_no_group_and_no_member() {
     let client = &mut Client::new(&in_memory_server());
     let join = |member: &str| share_heartbeat_request("g", member, 0);
-    let too_many_topics = vec![topic_name("t"); 20_001];
+    let too_many_topics = vec![topic_name("t"); 100_001];
     for (request, expected) in [
         (join(""), InvalidRequest),
         (join(&"m".repeat(37)), InvalidRequest),
