@@ -576,7 +576,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: b, job: straum}
             exp_annotations:
-              summary: b closes connections to free memory
+              summary: b closes slow connections to free memory
   - name: StraumConnectionsRejected is silent
     interval: 1m
     input_series:

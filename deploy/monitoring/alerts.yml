@@ -166,7 +166,7 @@ groups:
         expr: increase(straum_memory_evictions_total[15m]) > 3
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} closes connections to free memory"
+          summary: "{{ $labels.instance }} closes slow connections to free memory"
       - alert: StraumConnectionsRejected
         expr: rate(straum_rejected_connections_total[5m]) > 0
         for: 5m

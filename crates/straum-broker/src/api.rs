@@ -1,30 +1,32 @@
 //! Dispatches each request to the handler of its Kafka API.
 //!
 //! An API has an entry in [`APIS`], and a handler in a file of the same name, in the directory of
-//! its subject. A handler decodes the request, calls the broker, and builds the response. The
-//! other files beside those directories hold what all subjects use.
+//! its subject. A handler gets the decoded request, and returns the response. It reaches the broker
+//! through one of three runners: `read`, `write` or `coordinator`. This file and the runners take
+//! care of memory and logging. Only `Produce`, `Fetch` and `ShareFetch` have paths of their own.
 
-mod admin;
 pub mod call;
 pub mod cluster;
 mod configs;
+mod coordinator;
 mod duplicates;
 pub mod error_codes;
 mod errors;
 mod groups;
-pub mod in_flight;
+pub(crate) mod in_flight;
 mod queues;
+mod read;
 pub(crate) mod records;
 mod security;
 pub mod server;
 pub mod session;
-mod slices;
 mod table;
 mod throttle;
 mod topics;
 mod transactions;
 mod unsupported;
 mod wire;
+mod write;
 mod write_batch;
 
 use std::pin::pin;
@@ -36,36 +38,38 @@ use kafka_protocol::protocol::StrBytes;
 use straum_protocol::names::api_name;
 use straum_protocol::schema::{self, RequestShape};
 use tokio::time::Instant;
+use tracing::Span;
 
 use crate::api::call::{ApiCall, CloseConnection, PendingResponse, RequestContext};
-use crate::api::in_flight::InFlight;
+use crate::api::in_flight::{InFlight, in_scope};
+use crate::api::records::produce::pieces::Piece;
 use crate::api::server::ServerState;
 use crate::api::session::Session;
+use crate::api::table::DEFAULT_ELEMENT_BYTES;
 pub use crate::api::table::{APIS, ApiSpec};
 use crate::api::write_batch::MAX_WRITE_BATCH_BYTES;
 use crate::audit::MissingPermissions;
 use crate::auth::authorizer::RequiredPermissions;
-use crate::broker::jobs::{CURRENT_REQUEST, RequestAuthorization, RequestScope};
+use crate::broker::jobs::RequestScope;
 use crate::cluster::peer_connections;
-use crate::limits::memory::Reservation;
+use crate::limits::memory::{Charge, RequestMemory};
+use crate::logging::{REQUESTS_TARGET, truncate_for_log};
 
 /// The maximum number of elements in a request before authentication. Clients send none.
 const MAX_UNAUTHENTICATED_ELEMENTS: usize = 16;
 
-/// The memory of a request without elements, in bytes: its futures, its jobs and a small response.
-const REQUEST_BYTES: usize = 3 * 1024;
+/// The maximum memory of a request's elements, in bytes. Typical elements reach
+/// [`schema::MAX_ELEMENTS`] first, so this limits only the APIs whose elements are large.
+pub const MAX_ELEMENTS_BYTES: usize = 80_000_000;
 
-/// Returns the memory to reserve before a request frame is read, in bytes. It includes one copy of
-/// the frame, in a write batch or in the response.
-pub(crate) fn frame_memory_bytes(frame_bytes: usize) -> usize {
-    REQUEST_BYTES + 2 * frame_bytes
-}
-
-/// Returns the memory to reserve before a request is decoded, in bytes. A write repeats the
-/// request's ids in the command for each element.
-fn decoding_memory_bytes(api: &ApiSpec, shape: RequestShape) -> usize {
-    let repeated_bytes = (shape.elements * shape.id_bytes).min(MAX_WRITE_BATCH_BYTES);
-    shape.elements * api.element_bytes + 2 * repeated_bytes
+/// A request that has been read.
+pub(crate) struct RequestFrame {
+    /// The request's header and body.
+    pub(crate) bytes: Bytes,
+    /// The memory of the frame.
+    pub(crate) memory: Charge,
+    /// Set if the frame is one of the pieces into which a large `Produce` was divided.
+    pub(crate) piece: Option<Piece>,
 }
 
 /// Returns whether a request can change the result of a later `Produce` on its connection.
@@ -90,112 +94,135 @@ pub(crate) fn affects_later_produce(api_key: i16) -> bool {
     .any(|key| *key as i16 == api_key)
 }
 
-/// Starts handling a request. `memory` must cover `frame_memory_bytes`; everything else that the
-/// request needs is added to it here or in `ApiCall`.
+/// Returns the definition of the API with this key, if the API is supported.
+pub(crate) fn find_api(key: i16) -> Option<&'static ApiSpec> {
+    APIS.iter().find(|api| api.key as i16 == key)
+}
+
+/// Starts handling a request.
 ///
 /// Returns `None` if an inter-broker message fails authentication. The connection is then closed
 /// without a warning.
 ///
 /// # Errors
 /// Returns [`CloseConnection`] if no response is possible.
-pub async fn dispatch(
-    frame: &Bytes,
-    memory: Reservation,
+pub(crate) async fn dispatch(
+    RequestFrame { bytes: frame, memory, piece }: RequestFrame,
     server: &Arc<ServerState>,
     session: &mut Session,
 ) -> Result<Option<InFlight>, CloseConnection> {
-    let api_key = match frame.first_chunk() {
-        Some(key) if !session.expects_raw_token() => i16::from_be_bytes(*key),
-        _ => ApiKey::SaslAuthenticate as i16,
+    if session.expects_raw_token() {
+        let scope = open_scope(ApiKey::SaslAuthenticate as i16, memory, Span::none(), session);
+        let handled =
+            Box::pin(security::sasl_authenticate::handle_raw_token(&frame, server, session));
+        let response = in_scope(&scope, handled).await;
+        let started_at = scope.received_at;
+        return Ok(Some(InFlight { scope, response, started_at, is_partial: false }));
+    }
+
+    let is_flexible =
+        |key, version| find_api(key).is_some_and(|api| version >= api.first_flexible_version);
+    let header = schema::parse_header(&frame, is_flexible)
+        .map_err(|error| CloseConnection(format!("malformed request header: {error}")))?;
+    check_authentication(header.key, server, session)?;
+
+    let client_id = StrBytes::try_from(frame.slice(header.client_id)).unwrap_or_default();
+    let span = if header.key == peer_connections::PEER_API_KEY {
+        Span::none() // Brokers exchange several messages per write, which would bury the requests.
+    } else {
+        // The span names the client, because a connection that was opened before the log level was
+        // raised has no span.
+        tracing::debug_span!(
+            target: REQUESTS_TARGET,
+            "request",
+            api = %api_name(header.key),
+            version = header.version,
+            correlation_id = header.correlation_id,
+            client_id = truncate_for_log(&client_id),
+            host = session.client.host.trim_start_matches('/'),
+            principal = &*session.client.principal,
+        )
     };
+    let scope = open_scope(header.key, memory, span, session);
+    let api = find_api(header.key);
+    let started_at = piece.as_ref().map_or(scope.received_at, |piece| piece.request_started_at);
+    let is_partial = piece.as_ref().is_some_and(|piece| !piece.is_last);
+    let call = ApiCall {
+        key: header.key,
+        correlation_id: header.correlation_id,
+        context: RequestContext {
+            version: header.version,
+            newest_version: api.map_or(header.version, |api| *api.versions.end()),
+            client_id,
+            client: Arc::clone(&session.client),
+            permissions: api.map_or(&RequiredPermissions::NONE, |api| &api.permissions),
+            connection_state: Arc::clone(&session.connection_state),
+            scope: Arc::clone(&scope),
+        },
+        body: frame.slice(header.size_bytes..),
+        piece,
+        server: Arc::clone(server),
+        scope: Arc::clone(&scope),
+    };
+    let response = in_scope(&scope, pin!(start_handler(call, api, session))).await?;
+    Ok(response.map(|response| InFlight { scope, response, started_at, is_partial }))
+}
+
+fn open_scope(api_key: i16, frame: Charge, span: Span, session: &Session) -> Arc<RequestScope> {
     let is_sasl_request =
         [ApiKey::SaslHandshake as i16, ApiKey::SaslAuthenticate as i16].contains(&api_key);
-    let needs_permissions = !is_sasl_request && api_key != peer_connections::PEER_API_KEY;
-
     let received_at = Instant::now();
-    let authorization = RequestAuthorization {
-        permissions_version: needs_permissions.then(|| server.broker.permissions_version()),
-        session_expires_at: session
-            .expires_at()
-            .filter(|expires_at| received_at < *expires_at && !is_sasl_request),
-        authorized_at: received_at.into(),
-    };
-    let scope = Arc::new(RequestScope {
+    Arc::new(RequestScope {
         api_key,
         client: Arc::clone(&session.client),
         user_hash: session.user_hash(),
         connection: session.connection,
         waiting_since: session.busy_since,
         received_at,
-        authorization,
-        memory,
-        is_large: false.into(),
+        user_id: session.scram_user_id(),
+        session_expires_at: session
+            .expires_at()
+            .filter(|expires_at| received_at < *expires_at && !is_sasl_request),
         is_late: false.into(),
+        may_predate_pause: false.into(),
+        memory: RequestMemory::new(frame),
         missing_permissions: MissingPermissions::default(),
-    });
-
-    let response = {
-        let started = pin!(start_request(frame, &scope, server, session));
-        CURRENT_REQUEST.scope(Arc::clone(&scope), started).await?
-    };
-    Ok(response.map(|response| InFlight { scope, response }))
+        span,
+    })
 }
 
-async fn start_request(
-    frame: &Bytes,
-    scope: &Arc<RequestScope>,
-    server: &Arc<ServerState>,
+/// Checks that the connection's authentication state allows a request with this API key.
+fn check_authentication(
+    key: i16,
+    server: &ServerState,
+    session: &Session,
+) -> Result<(), CloseConnection> {
+    if session.allows_api(key) {
+        return Ok(());
+    }
+    let reason = if session.must_be_broker {
+        "without a client certificate: set ssl.keystore.location on the client. A client also \
+         sends none if --tls-client-ca lacks its issuer, or if its key is DSA, Ed448 or RSA-PSS"
+    } else {
+        session.report_failure(server, "none", None, "sent a request without a SASL session");
+        "before SASL authentication: set security.protocol to SASL_SSL or SASL_PLAINTEXT on the \
+         client"
+    };
+    Err(CloseConnection(format!("received {} request {reason}", api_name(key))))
+}
+
+/// Validates a request, waits for the memory of its elements, and starts its handler.
+async fn start_handler(
+    mut call: ApiCall,
+    api: Option<&'static ApiSpec>,
     session: &mut Session,
 ) -> Result<Option<PendingResponse>, CloseConnection> {
-    if session.expects_raw_token() {
-        return Ok(Some(
-            Box::pin(security::sasl_authenticate::handle_raw_token(frame, server, session)).await,
-        ));
-    }
-
-    let find_api = |key| APIS.iter().find(|spec| spec.key as i16 == key);
-    let is_flexible =
-        |key, version| find_api(key).is_some_and(|api| version >= api.first_flexible_version);
-    let header = schema::parse_header(frame, is_flexible)
-        .map_err(|error| CloseConnection(format!("malformed request header: {error}")))?;
-    let key = header.key;
-    let version = header.version;
-    let api = find_api(header.key);
-    if !session.allows_api(key) {
-        let reason = if session.must_be_broker {
-            "without a client certificate: set ssl.keystore.location on the client. A client also \
-             sends none if --tls-client-ca lacks its issuer, or if its key is DSA, Ed448 or RSA-PSS"
-        } else {
-            session.report_failure(server, "none", None, "sent a request without a SASL session");
-            "before SASL authentication: set security.protocol to SASL_SSL or SASL_PLAINTEXT on \
-             the client"
-        };
-        return Err(CloseConnection(format!("received {} request {reason}", api_name(key))));
-    }
-
-    let client_id = StrBytes::try_from(frame.slice(header.client_id)).unwrap_or_default();
-    let mut call = ApiCall {
-        key,
-        correlation_id: header.correlation_id,
-        context: RequestContext {
-            version,
-            newest_version: api.map_or(version, |api| *api.versions.end()),
-            client_id,
-            client: Arc::clone(&session.client),
-            permissions: api.map_or(&RequiredPermissions::NONE, |api| &api.permissions),
-            user_id: session.scram_user_id(),
-            connection_state: Arc::clone(&session.connection_state),
-            scope: Arc::clone(scope),
-        },
-        body: frame.slice(header.size_bytes..),
-        server: Arc::clone(server),
-        scope: Arc::clone(scope),
-    };
-    if key == peer_connections::PEER_API_KEY {
+    if call.key == peer_connections::PEER_API_KEY {
         return Ok(Box::pin(cluster::peer_message::handle(&call, session)).await);
     }
 
     call.fresh_image().await?;
+    let version = call.context.version;
     let Some(api) = api.filter(|api| api.versions.contains(&version)) else {
         return Ok(Some(Box::pin(unsupported::handle(&call)).await?));
     };
@@ -203,22 +230,48 @@ async fn start_request(
         .map_err(|error| {
             CloseConnection(format!("malformed {:?} v{version} request: {error}", api.key))
         })?;
-    if shape.elements > MAX_UNAUTHENTICATED_ELEMENTS && session.authentication_deadline().is_some()
-    {
-        return Err(CloseConnection("too many elements in a request before authentication".into()));
-    }
     if let Some(position) = shape.tagged_fields_at {
         // The request's tagged fields are not validated, so replace them with a count of zero.
         call.body = [&call.body[..position], &[0]].concat().into();
     }
 
-    scope.memory.grow_to_decode(decoding_memory_bytes(api, shape)).await?;
-    call.expect_elements(shape.elements + call.body.len() / in_flight::BYTES_PER_ELEMENT);
+    if session.authentication_deadline().is_none() {
+        call.reserve_elements(elements_bytes(&call, api, shape)).await?;
+    } else if shape.elements > MAX_UNAUTHENTICATED_ELEMENTS {
+        return Err(CloseConnection("too many elements in a request before authentication".into()));
+    }
+    if api.permissions.transactional_id.is_some() {
+        // Only such requests add to the connection's history.
+        session.connection_state.producer_history.charge(call.scope.memory.account())?;
+    }
     Ok(Some(match api.key {
         ApiKey::SaslHandshake => security::sasl_handshake::handle(&call, session)?,
         ApiKey::SaslAuthenticate => {
             Box::pin(security::sasl_authenticate::handle(&call, session)).await?
         }
-        _ => in_flight::start_handler(api.handler, &call).await?,
+        _ => (api.handler)(&call).await?,
     }))
+}
+
+/// Returns the memory of a request's elements, in bytes. The partitions of the request's session
+/// count too, because the request is served as if it had listed them.
+fn elements_bytes(call: &ApiCall, api: &ApiSpec, shape: RequestShape) -> usize {
+    let session_bytes = match api.key {
+        ApiKey::Fetch => records::fetch::session_bytes(call),
+        ApiKey::ShareFetch => queues::share_fetch::session_bytes(call),
+        _ => 0,
+    };
+    api.elements_bytes(shape) + session_bytes
+}
+
+impl ApiSpec {
+    /// Returns the memory of the elements that a request lists, in bytes.
+    pub fn elements_bytes(&self, shape: RequestShape) -> usize {
+        let nested_elements = shape.elements - shape.outer_elements;
+        // A write repeats the request's ids in the command for each element.
+        let repeated_bytes = (shape.elements * shape.id_bytes).min(MAX_WRITE_BATCH_BYTES);
+        shape.outer_elements * self.element_bytes
+            + nested_elements * self.element_bytes.min(DEFAULT_ELEMENT_BYTES)
+            + 2 * repeated_bytes
+    }
 }

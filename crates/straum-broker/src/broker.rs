@@ -20,6 +20,7 @@ pub mod offset_expiry;
 mod service_history;
 mod transaction_ends;
 mod transaction_log;
+pub(crate) mod work;
 
 use std::cell::{RefCell, RefMut};
 use std::fmt;
@@ -62,7 +63,7 @@ use crate::metadata::shards::{Shard, ShardOwner};
 use crate::metadata::topics::Topic;
 
 /// How long it may take after a pause until every connection has been read, in milliseconds.
-const SOCKET_DRAIN_MS: u64 = 1_000;
+pub(crate) const SOCKET_DRAIN_MS: u64 = 1_000;
 
 /// The reason a proposed write batch failed.
 #[derive(Clone, Debug, PartialEq, Eq)]

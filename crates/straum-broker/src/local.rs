@@ -12,22 +12,19 @@ use std::time::Duration;
 
 use futures_util::Stream;
 use straum_engine::Engine;
-use straum_protocol::records::Decompressor;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
-use crate::api::call::CloseConnection;
 use crate::api::cluster::delegation::{Delegation, Report, ReportQuery};
-use crate::api::records::decompression::run_decompression;
 use crate::api::server::ServerState;
 use crate::api::session::Session;
 use crate::broker::Broker;
-use crate::broker::handle::BrokerError;
+use crate::broker::handle::{BrokerError, ImageGuard};
+pub use crate::broker::work::BlockingDecompressor;
 use crate::cluster::peer_connections::PeerStream;
 use crate::cluster::{handshake, peer_connections};
-use crate::limits::memory::CONNECTION_BYTES;
 use crate::limits::rate_meters::RateLimit;
 use crate::metadata::client_quotas::QuotaKind;
 use crate::metadata::clients::Client;
@@ -125,12 +122,12 @@ impl LocalBroker {
 /// Reads of the state. They check no permission: the caller must do that.
 impl LocalBroker {
     /// Returns the published metadata, which may lag behind the cluster.
-    pub fn image(&self) -> Arc<MetadataImage> {
+    pub fn image(&self) -> ImageGuard {
         self.server.broker.image()
     }
 
     /// Returns the published metadata, or `None` if the broker is stale.
-    pub fn fresh_image(&self) -> Option<Arc<MetadataImage>> {
+    pub fn fresh_image(&self) -> Option<ImageGuard> {
         self.server.broker.fresh_image()
     }
 
@@ -138,7 +135,7 @@ impl LocalBroker {
     ///
     /// # Errors
     /// Fails if the broker has stopped or cannot catch up with the cluster journal.
-    pub async fn read_barrier(&self) -> Result<Arc<MetadataImage>, BrokerError> {
+    pub async fn read_barrier(&self) -> Result<ImageGuard, BrokerError> {
         self.server.broker.read_barrier().await
     }
 
@@ -230,21 +227,8 @@ impl LocalBroker {
         meters.try_charge(limit, bytes as u64)
     }
 
-    /// Runs work that decompresses fetched batches, on a blocking thread and within the client's
-    /// memory. The work may run several times, with a larger size limit each time.
-    ///
-    /// # Errors
-    /// Fails if the client has no memory left, or the broker is shutting down.
-    pub async fn decompress<T: Send + 'static>(
-        &self,
-        client: &Client,
-        fetched_bytes: usize,
-        work: impl Fn(&Decompressor) -> T + Send + Sync + 'static,
-    ) -> Result<T, CloseConnection> {
-        let budget = &self.server.limits.memory;
-        let account = budget.open_account(client.account_name(), CONNECTION_BYTES);
-        let memory = account.empty_reservation();
-        memory.resize(fetched_bytes);
-        run_decompression(&memory, 0, work).await
+    /// Returns a decompressor that takes its turns at the work slots as `client`.
+    pub fn decompressor(&self, client: &Client) -> BlockingDecompressor {
+        BlockingDecompressor::for_client(self.server.broker.pools(), client.key())
     }
 }

@@ -19,6 +19,9 @@ use tracing_subscriber::layer::Context;
 /// The `tracing` target of audit events.
 pub const AUDIT_TARGET: &str = "audit";
 
+/// The `tracing` target of the spans of connections and requests, and of each request's event.
+pub(crate) const REQUESTS_TARGET: &str = "straum_broker::requests";
+
 /// The `tracing` target of the events of transactions, which come from several modules.
 pub(crate) const TRANSACTIONS_TARGET: &str = "straum_broker::transactions";
 
@@ -55,7 +58,7 @@ impl Logger {
         Self("straum_broker::cluster"),
         Self("straum_broker::groups"),
         Self("straum_broker::net"),
-        Self("straum_broker::requests"),
+        Self(REQUESTS_TARGET),
         Self(TRANSACTIONS_TARGET),
         Self("straum_storage"),
     ];

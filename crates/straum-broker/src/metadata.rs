@@ -2,6 +2,7 @@
 //! journal's registers, and read through the immutable [`MetadataImage`](image::MetadataImage).
 
 pub mod acls;
+pub mod batch_limit;
 pub mod client_quotas;
 pub mod clients;
 pub mod cluster_name;

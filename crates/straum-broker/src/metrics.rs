@@ -243,6 +243,11 @@ impl Metrics {
         self.0.connections.rejected.get_or_create(&[("reason", reason)]).inc();
     }
 
+    /// Counts a slow transfer that was closed because other requests waited for its memory.
+    pub(crate) fn record_eviction(&self) {
+        self.0.connections.evicted.inc();
+    }
+
     /// Records that a request exceeded a quota, and its throttle time.
     pub fn record_throttle(
         &self,

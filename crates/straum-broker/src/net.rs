@@ -3,7 +3,13 @@
 
 mod certificates;
 pub mod connection;
-pub(crate) mod frame_reader;
+pub(crate) mod error;
+mod frame_reader;
+mod input;
 pub mod listener;
 pub mod principal_mapping;
+mod produce_splitter;
+mod request_reader;
+mod response_writer;
 pub mod tls;
+mod transfer;

@@ -1,7 +1,8 @@
 //! Reading records: single fetches, and a consumer that keeps a fetch in flight at each leader.
 
-use std::borrow::Borrow;
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::ops::{ControlFlow, Range};
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use kafka_protocol::messages::fetch_response::PartitionData;
 use straum_engine::{AbortedTransaction, Payload};
 use straum_protocol::aborted::AbortedBatchFilter;
 use straum_protocol::batch::{
-    has_valid_checksum, is_control, is_empty, read_header, split_batches,
+    BatchHeader, has_valid_checksum, is_control, is_empty, read_header, split_batches,
 };
 use straum_protocol::record_content::RecordContent;
 use straum_protocol::records::{Decompressor, RecordIter};
@@ -113,17 +114,19 @@ impl Fetched {
         max_batch_bytes: usize,
         visit: impl FnMut(Record<'_>) -> ControlFlow<()>,
     ) -> Result<i64> {
-        let visited = self.visit_records_with(|| Decompressor::new(max_batch_bytes), visit);
+        let decompress =
+            |header, batch| Decompressor::new(max_batch_bytes).decompress(&header, batch);
+        let visited = self.visit_records_with(decompress, visit);
         visited.map_err(|batch| batch.error)
     }
 
-    /// Like [`visit_records`](Self::visit_records), with the caller's decompressor for each batch.
+    /// Like [`visit_records`](Self::visit_records), but the caller decompresses each batch.
     ///
     /// # Errors
     /// Fails if a batch is corrupt, or too large to decompress.
-    pub fn visit_records_with<D: Borrow<Decompressor>>(
-        &self,
-        decompressor: impl Fn() -> D,
+    pub fn visit_records_with<'a>(
+        &'a self,
+        decompress: impl Fn(BatchHeader, &'a [u8]) -> io::Result<Cow<'a, [u8]>>,
         mut visit: impl FnMut(Record<'_>) -> ControlFlow<()>,
     ) -> std::result::Result<i64, UnreadableBatch> {
         let mut aborted = AbortedBatchFilter::new(self.aborted.clone());
@@ -147,9 +150,7 @@ impl Fetched {
             }
 
             let header = read_header(bytes).ok_or_else(|| unreadable("has an invalid header"))?;
-            let body = decompressor()
-                .borrow()
-                .decompress(&header, bytes)
+            let body = decompress(header, bytes)
                 .map_err(|error| unreadable(&format!("cannot be decompressed: {error}")))?;
             let producer_id = header.producer.map(|producer| producer.id);
             let mut records = RecordIter::new(header, &body);

@@ -31,13 +31,13 @@ const MAX_TRANSACTION_PARTITIONS: usize = 20;
 pub(super) async fn describe_cluster(caller: &Caller) -> Result {
     let local = caller.broker();
     let query = ReportQuery::default();
-    let Some(image) = local.fresh_image() else {
+    if local.fresh_image().is_none() {
         // A stale broker serves no requests, but its warnings may explain why.
         let mut warnings = local.report(caller.identity(), &query).warnings;
         // The user may have been deleted since the broker became stale.
         warnings.retain(|warning| !warning.is_audit_event());
         return Ok(json!({ "is_stale": true, "warnings": warnings }));
-    };
+    }
     let reports = caller.reports(&query).await?;
     let brokers = reports
         .iter()
@@ -53,7 +53,7 @@ pub(super) async fn describe_cluster(caller: &Caller) -> Result {
         described
     });
     Ok(json!({
-        "id": image.cluster_id(),
+        "id": local.image().cluster_id(),
         "now_ms": system::now().time_ms,
         "brokers": brokers,
         "recent_broker_count": local.recent_broker_count(),

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use axum::http::StatusCode;
-use straum_broker::api::call::CloseConnection;
 use straum_broker::broker::handle::BrokerError;
 use straum_client::error::ClientError;
 
@@ -50,15 +49,9 @@ impl From<ClientError> for ConsoleError {
     }
 }
 
-impl From<CloseConnection> for ConsoleError {
-    fn from(closed: CloseConnection) -> Self {
-        Self::unavailable(format!("The broker did not respond: {}", closed.0))
-    }
-}
-
 impl From<BrokerError> for ConsoleError {
     fn from(error: BrokerError) -> Self {
-        CloseConnection::from(error).into()
+        Self::unavailable(format!("The broker did not respond: {error}"))
     }
 }
 

@@ -289,13 +289,16 @@ impl ConsoleState {
         let broker = &self.broker;
         let timeout = if QUERIES.contains(&endpoint) { QUERY_TIMEOUT } else { ACTION_TIMEOUT };
         let is_stale = broker.fresh_image().is_none();
-        let image = if is_stale || !is_action(endpoint) {
-            broker.image()
-        } else {
-            broker.read_barrier().await? // Another broker may have just deleted the user.
-        };
+        if !is_stale && is_action(endpoint) {
+            broker.read_barrier().await?; // Another broker may have just deleted the user.
+        }
 
-        let user = self.sessions.find(cookie, &image);
+        let (user, user_id) = {
+            let image = broker.image();
+            let user = self.sessions.find(cookie, &image);
+            let user_id = user.as_ref().and_then(|user| image.users().user_id(user));
+            (user, user_id)
+        };
         let mut identity = admitted.client;
         match &user {
             Some(user) => identity.principal = StrBytes::from_string(format!("User:{user}")),
@@ -312,7 +315,6 @@ impl ConsoleState {
             return Err(ConsoleError::unavailable(STALE_MESSAGE));
         }
 
-        let user_id = user.as_ref().and_then(|user| image.users().user_id(user));
         let connector = UserConnector {
             broker: broker.clone(),
             outages: Arc::clone(&self.outages),

@@ -1,18 +1,21 @@
 //! Fetches and filters the records of one partition. Each read is limited to a few MiB and is
 //! scanned on the blocking thread pool.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
+use std::io;
 use std::ops::{ControlFlow, Range};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use kafka_protocol::error::ResponseError;
 use serde_json::Value;
+use straum_broker::broker::handle::run_blocking;
 use straum_client::consumer::{Fetched, Record, UnreadableBatch};
 use straum_client::offsets::{IsolationLevel, OffsetSpec};
 use straum_client::{TopicPartition, require_all};
 use straum_decode::SchemaRegistry;
-use straum_protocol::records::Decompressor;
+use straum_protocol::batch::BatchHeader;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -23,7 +26,7 @@ use crate::fields::{Decoder, RecordFilter};
 /// The maximum number of matches per read and per response.
 pub(super) const PAGE_SIZE: usize = 50;
 
-/// The maximum number of concurrent reads by all users.
+/// The maximum number of concurrent reads by all users. Each holds one decompressed batch.
 pub(super) const MAX_CONCURRENT_READS: usize = 4;
 
 /// The limit on decompressed bytes per read. The last record may exceed it.
@@ -160,12 +163,15 @@ impl<'a> TopicReader<'a> {
             selection,
             caller: Arc::downgrade(&caller),
         };
-        let fetched_bytes = fetched.batches.len();
-        let scan = move |decompressor: &_| {
-            let _turn = &turn; // A canceled scan keeps its turn until it has stopped.
-            scanner.scan(&fetched, decompressor, Instant::now() + MAX_SCAN_TIME)
+        // The scan can wait for the schema registry, so only its decompression takes a work slot.
+        let decompressor = self.caller.broker().decompressor(self.caller.identity());
+        let scan = move || {
+            let _turn = turn; // A canceled scan keeps its turn until it has stopped.
+            let decompress =
+                |header, batch| decompressor.decompress(header, batch).map_err(io::Error::other)?;
+            scanner.scan(&fetched, decompress, Instant::now() + MAX_SCAN_TIME)
         };
-        Ok(self.caller.broker().decompress(self.caller.identity(), fetched_bytes, scan).await?)
+        Ok(run_blocking(scan).await?)
     }
 }
 
@@ -183,29 +189,26 @@ struct Scanner {
 
 impl Scanner {
     /// Scans until the deadline, but at least one record.
-    fn scan(
+    fn scan<'a>(
         &self,
-        fetched: &Fetched,
-        decompressor: &Decompressor,
+        fetched: &'a Fetched,
+        decompress: impl Fn(BatchHeader, &'a [u8]) -> io::Result<Cow<'a, [u8]>>,
         deadline: Instant,
     ) -> ScanResult {
         let mut result = ScanResult { next_offset: fetched.fetch_offset, ..ScanResult::default() };
         let mut decoder = Decoder { registry: self.registry.clone(), outage: None };
         let partition = fetched.partition.partition;
-        let visited = fetched.visit_records_with(
-            || decompressor,
-            |record| {
-                if record.offset >= self.end || self.must_stop(&result, deadline) {
-                    return ControlFlow::Break(());
-                }
-                self.visit(partition, record, &mut decoder, &mut result);
-                ControlFlow::Continue(())
-            },
-        );
+        let visited = fetched.visit_records_with(decompress, |record| {
+            if record.offset >= self.end || self.must_stop(&result, deadline) {
+                return ControlFlow::Break(());
+            }
+            self.visit(partition, record, &mut decoder, &mut result);
+            ControlFlow::Continue(())
+        });
         result.problem = decoder.outage.map(|error| error.to_string());
         match visited {
             Ok(next_offset) => result.next_offset = next_offset,
-            // The next read starts at the batch that failed, with all of the decompression budget.
+            // The next read starts at the batch that failed, and reports it.
             Err(_) if result.next_offset > fetched.fetch_offset => {}
             Err(UnreadableBatch { offsets, error }) => {
                 result.next_offset = offsets.end;
@@ -246,11 +249,9 @@ impl Scanner {
 
 #[cfg(test)]
 mod tests {
-    use straum_protocol::batch::{
-        BatchHeader, EMPTY_HEADER, encode_header, put_prefix, rebuild_with_records,
-    };
+    use straum_protocol::batch::{EMPTY_HEADER, encode_header, put_prefix, rebuild_with_records};
     use straum_protocol::record_content::encode_content;
-    use straum_protocol::records::put_record;
+    use straum_protocol::records::{decompress, put_record};
 
     use super::*;
 
@@ -278,7 +279,7 @@ mod tests {
         let selection = MatchesToKeep::Last;
         let scanner =
             Scanner { filter, registry: None, max_display_bytes: 1, end: 9, selection, caller };
-        scanner.scan(fetched, &Decompressor::new(MAX_DECOMPRESSED_BYTES), deadline)
+        scanner.scan(fetched, |header, batch| decompress(&header, batch), deadline)
     }
 
     #[test]

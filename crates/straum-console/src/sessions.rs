@@ -77,11 +77,13 @@ impl SessionStore {
         client: Client,
         credentials: Credentials,
     ) -> Result<String> {
-        let image = broker.read_barrier().await?;
-        let credential_versions = credential_versions(&image, &credentials.user);
-        // A user who is created after this image was taken could authenticate below, but the
-        // session would not record the versions of that user's credentials.
-        let user_exists = image.users().contains(&credentials.user);
+        let (credential_versions, user_exists) = {
+            let image = broker.read_barrier().await?;
+            // A user who is created after this image was taken could authenticate below, but the
+            // session would not record the versions of that user's credentials.
+            let user_exists = image.users().contains(&credentials.user);
+            (credential_versions(&image, &credentials.user), user_exists)
+        };
         let is_valid = broker.authenticate(client, &credentials.user, &credentials.password).await;
         if !(is_valid && user_exists) {
             let message = "Invalid username or password.";

@@ -159,12 +159,12 @@ struct ListedTopic {
 /// Lists one page of the matching topics, sorted by name.
 pub(super) async fn list_topics(caller: &Caller, query: TopicListQuery) -> Result {
     // Metadata for all topics would take time and memory for each partition of the cluster.
-    let image = caller.broker().read_barrier().await?;
+    caller.broker().read_barrier().await?;
     let needle = query.name.to_lowercase();
     let mut page = Vec::new();
     let mut count = 0;
     let mut partition_count = 0;
-    for topic in image.topics_from("") {
+    for topic in caller.broker().image().topics_from("") {
         if topic.name.to_lowercase().contains(&needle)
             && caller.may(Operation::Describe, Resource::Topic(&topic.name))
         {

@@ -8,7 +8,6 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
 use kafka_protocol::messages::create_topics_request::CreatableTopic;
@@ -83,9 +82,7 @@ fn open_broker(dir: &Path, segment_bytes: u32) -> (Arc<ServerState>, BrokerExitR
     let broker = Broker::standalone(engine, options, system::now()).unwrap();
     let metrics = Metrics::default();
     let (broker, exit) = BrokerHandle::start(broker, metrics.clone()).unwrap();
-    let mut server = ServerState::new(broker, metrics, 100);
-    // The count must not depend on how slow Valgrind is.
-    server.limits.network_turns.length = Duration::MAX;
+    let server = ServerState::new(broker, metrics, 100);
     (Arc::new(server), exit)
 }
 

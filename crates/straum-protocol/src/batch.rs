@@ -78,15 +78,15 @@ const CONTROL_BIT: i16 = 1 << 5;
 /// The values of the compression bits in a batch's attributes.
 pub mod codec_id {
     /// No compression.
-    pub(crate) const NONE: i16 = 0;
+    pub const NONE: i16 = 0;
     /// gzip.
-    pub(crate) const GZIP: i16 = 1;
+    pub const GZIP: i16 = 1;
     /// Snappy.
-    pub(crate) const SNAPPY: i16 = 2;
+    pub const SNAPPY: i16 = 2;
     /// LZ4.
-    pub(crate) const LZ4: i16 = 3;
+    pub const LZ4: i16 = 3;
     /// Zstandard, the highest id.
-    pub(crate) const ZSTD: i16 = 4;
+    pub const ZSTD: i16 = 4;
 }
 
 /// The timestamp of a record that has none.
@@ -142,6 +142,15 @@ fn field_bytes<const N: usize>(batch: &[u8], range: Range<usize>) -> [u8; N] {
 #[inline]
 fn read_attributes(batch: &[u8]) -> i16 {
     i16::from_be_bytes(field_bytes(batch, ATTRIBUTES))
+}
+
+/// Returns the size that a batch's header declares, in bytes, or 0 if the header is truncated.
+pub fn declared_size(batch: &[u8]) -> usize {
+    if batch.len() < HEADER_BYTES {
+        return 0;
+    }
+    let length = usize::try_from(i32::from_be_bytes(field_bytes(batch, LENGTH))).unwrap_or(0);
+    length.saturating_add(LOG_OVERHEAD_BYTES)
 }
 
 /// Validates that `batch` is exactly one intact producer batch, and returns its header.

@@ -6,8 +6,14 @@ use kafka_protocol::messages::ApiKey;
 /// The maximum length of a topic's name.
 pub const MAX_TOPIC_NAME_BYTES: usize = 249;
 
+/// The API key of Straum's inter-broker messages. Kafka does not use it.
+pub const PEER_API_KEY: i16 = 0x5354;
+
 /// Returns the name of an API, or its key if it is unknown.
 pub fn api_name(key: i16) -> String {
+    if key == PEER_API_KEY {
+        return "InterBroker".to_owned();
+    }
     ApiKey::try_from(key).map_or_else(|()| key.to_string(), |key| format!("{key:?}"))
 }
 

@@ -36,9 +36,6 @@ use crate::convert::lossless_cast;
 /// The maximum decompressed size of a batch's records, in bytes.
 pub const MAX_DECOMPRESSED_BYTES: usize = 100 * 1024 * 1024;
 
-/// A decompressor stops after this many times its size limit, which bounds the time of a request.
-const MAX_TOTAL_FACTOR: usize = 16;
-
 /// The output that a decoder may have produced in the block at which it failed, in bytes.
 const FAILED_BLOCK_BYTES: usize = 128 * 1024;
 
@@ -128,6 +125,12 @@ impl Decompressor {
         self.has_hit_limit.get()
     }
 
+    /// Returns the output so far, in bytes, including that of failed batches. It is a measure of the
+    /// time that the decompressor has taken.
+    pub fn total_bytes(&self) -> usize {
+        self.total_bytes.get()
+    }
+
     /// Checks a size against the limit.
     ///
     /// # Errors
@@ -155,8 +158,7 @@ impl Decompressor {
             return Ok(Cow::Borrowed(compressed));
         }
 
-        self.check_size(self.total_bytes.get() / MAX_TOTAL_FACTOR)?;
-        self.checked_bytes.set(0);
+        self.check_size(0)?; // Fails if the work has been canceled.
         let records = match header.compression {
             codec_id::GZIP => decompress_gzip(compressed, self),
             codec_id::SNAPPY => decompress_snappy(compressed, self),

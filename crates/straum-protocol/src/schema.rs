@@ -8,14 +8,18 @@ use std::ops::{Range, RangeInclusive};
 
 use crate::records::{VARINT_CONTINUES, VARINT_VALUE_BITS, VARINT_VALUE_MASK};
 
-/// The maximum total number of array elements in a request.
-const MAX_ELEMENTS: u32 = 500_000;
+/// The maximum total number of array elements in a request. It keeps the request's job short, and
+/// is ten times the partitions of the largest consumers.
+pub const MAX_ELEMENTS: u32 = 100_000;
+
+/// This many values of one byte count as one element. A share consumer may send such a value for
+/// each record that it acknowledges.
+const INT8S_PER_ELEMENT: u32 = 8;
 
 /// The maximum length of a string, in bytes. Non-flexible versions encode it in 2 bytes.
 const MAX_STRING_BYTES: u32 = i16::MAX as u32;
 
-/// The maximum number of tagged fields in a header or struct. Kafka defines a few at most, and
-/// handlers clone them with each slice of a large request.
+/// The maximum number of tagged fields in a header or struct. Kafka defines a few at most.
 const MAX_TAGGED_FIELDS: u32 = 100;
 
 /// The size of a string's length in non-flexible versions, in bytes.
@@ -107,6 +111,8 @@ impl std::fmt::Display for SchemaError {
 pub struct RequestShape {
     /// The total number of array elements and tagged fields.
     pub elements: usize,
+    /// The part of `elements` that is in no other element, such as topics but not their partitions.
+    pub outer_elements: usize,
     /// The total length of the strings outside any array, such as a group id, in bytes.
     pub id_bytes: usize,
     /// Where the request's own tagged fields start, if it has any. They must be cut off before
@@ -133,9 +139,10 @@ pub fn validate(
     };
 
     let mut id_bytes = 0;
+    let mut outer_elements = 0;
     for field in fields.iter().filter(|field| field.versions.contains(&version)) {
         let before_bytes = skipper.rest.len();
-        skipper.skip_field(&field.kind)?;
+        outer_elements += skipper.skip_field(&field.kind)? as usize;
         if matches!(field.kind, FieldKind::String) {
             id_bytes += before_bytes - skipper.rest.len();
         }
@@ -146,6 +153,7 @@ pub fn validate(
     skipper.skip_struct(&[])?; // Like Kafka, ignore trailing bytes: librdkafka 2.16 sends one.
     Ok(RequestShape {
         elements: (MAX_ELEMENTS - skipper.remaining_elements) as usize,
+        outer_elements,
         id_bytes,
         tagged_fields_at,
     })
@@ -221,7 +229,9 @@ impl FieldSkipper<'_> {
         if self.is_flexible { self.skip_tagged_fields(fields) } else { Ok(()) }
     }
 
-    fn skip_field(&mut self, kind: &FieldKind) -> Result<(), SchemaError> {
+    /// Skips a field. Returns its number of elements, which is 0 unless the field is an array.
+    fn skip_field(&mut self, kind: &FieldKind) -> Result<u32, SchemaError> {
+        let mut count = 0;
         match kind {
             FieldKind::Fixed(bytes) => self.skip(*bytes),
             FieldKind::Tagged { .. } => Ok(()),
@@ -230,20 +240,30 @@ impl FieldSkipper<'_> {
                 let length = self.read_length(ARRAY_LENGTH_BYTES)?;
                 self.skip(length.unwrap_or(0) as usize)
             }
+            FieldKind::FixedArray(1) => {
+                let length = self.read_length(ARRAY_LENGTH_BYTES)?.unwrap_or(0);
+                count = self.count_elements(length.div_ceil(INT8S_PER_ELEMENT))?;
+                self.skip(length as usize)
+            }
             FieldKind::FixedArray(bytes) => {
-                let count = self.read_count()?;
+                count = self.read_count()?;
                 self.skip(count as usize * bytes)
             }
-            FieldKind::StringArray => (0..self.read_count()?).try_for_each(|_| self.skip_string()),
+            FieldKind::StringArray => {
+                count = self.read_count()?;
+                (0..count).try_for_each(|_| self.skip_string())
+            }
             FieldKind::StructArray(fields) => {
-                (0..self.read_count()?).try_for_each(|_| self.skip_struct(fields))
+                count = self.read_count()?;
+                (0..count).try_for_each(|_| self.skip_struct(fields))
             }
             FieldKind::NullableStruct(fields) => {
                 let (presence, rest) = self.rest.split_first().ok_or(SchemaError::Truncated)?;
                 self.rest = rest;
                 if *presence == 1 { self.skip_struct(fields) } else { Ok(()) }
             }
-        }
+        }?;
+        Ok(count)
     }
 
     fn skip_string(&mut self) -> Result<(), SchemaError> {
@@ -256,6 +276,10 @@ impl FieldSkipper<'_> {
 
     fn read_count(&mut self) -> Result<u32, SchemaError> {
         let count = self.read_length(ARRAY_LENGTH_BYTES)?.unwrap_or(0);
+        self.count_elements(count)
+    }
+
+    fn count_elements(&mut self, count: u32) -> Result<u32, SchemaError> {
         self.remaining_elements =
             self.remaining_elements.checked_sub(count).ok_or(SchemaError::LimitExceeded)?;
         Ok(count)

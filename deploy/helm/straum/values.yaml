@@ -58,7 +58,7 @@ external:
 #   schema-registry: http://karapace:8081
 config: {}
 
-# A broker's memory budget is half of the limit (three quarters without a store), unless
+# A broker's memory budget is half of the limit, unless
 # `config.memory` is set.
 resources:
   requests:

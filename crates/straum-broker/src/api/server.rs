@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use straum_engine::system;
-use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -18,7 +17,6 @@ use crate::broker::activity::Activity;
 use crate::broker::handle::BrokerHandle;
 use crate::broker::jobs::RequestScope;
 use crate::limits::Limits;
-use crate::limits::per_user::FairLock;
 use crate::logging::LogFilter;
 use crate::metrics::Metrics;
 
@@ -38,14 +36,10 @@ pub struct ServerState {
     pub log_filter: LogFilter,
     /// The samples for the console's charts.
     pub activity: Activity,
-    /// The limits on memory and connections.
+    /// The limits on connections and their traffic.
     pub limits: Limits,
-    /// The runtime for large requests. Without one, they run on their connection's task, and delay
-    /// the other connections of that thread.
-    pub large_requests: Option<Handle>,
-    /// Held while a subscription's pattern is compiled on the runtime for large requests, so that
-    /// patterns occupy only one of its threads.
-    pub(super) pattern_turn: FairLock,
+    /// Returns the allocated memory of the process, in bytes, or 0 if it is not measured.
+    pub heap_bytes: fn() -> usize,
     /// The SASL authentication state.
     pub auth: Authenticator,
     /// The prefetcher for consumers that are catching up from object storage.
@@ -53,8 +47,6 @@ pub struct ServerState {
     pub(super) fetch_sessions: Arc<FetchSessionCache>,
     pub(super) share_sessions: Arc<ShareSessions>,
     pub(super) share_acquisitions: ProposedAcquisitions,
-    /// Held by the admin request whose large write batch is in flight.
-    pub large_admin_write: FairLock,
     is_stopping: watch::Sender<bool>,
     has_left: watch::Sender<bool>,
 }
@@ -62,17 +54,13 @@ pub struct ServerState {
 impl ServerState {
     /// Creates the state for a broker that accepts up to `max_connections` connections.
     pub fn new(broker: BrokerHandle, metrics: Metrics, max_connections: u32) -> Self {
-        let pinned = broker.image().pinned_memory().clone();
-        let limits = Limits::new(broker.memory().clients_bytes, pinned, max_connections);
         Self {
             auth: Authenticator::new(broker.clone(), max_connections),
-            fetch_sessions: FetchSessionCache::new(&limits.memory),
+            fetch_sessions: FetchSessionCache::new(broker.memory().clients_bytes),
             share_sessions: ShareSessions::new(broker.clone(), metrics.clone()),
             share_acquisitions: ProposedAcquisitions::default(),
-            large_admin_write: FairLock::default(),
-            limits,
-            large_requests: None,
-            pattern_turn: FairLock::default(),
+            limits: Limits::new(max_connections),
+            heap_bytes: || 0,
             activity: Activity::new(system::now()),
             broker,
             metrics,

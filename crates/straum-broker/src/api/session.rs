@@ -2,6 +2,7 @@
 //! Does no I/O on the socket.
 
 use std::fmt::Display;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use kafka_protocol::messages::ApiKey;
@@ -9,6 +10,7 @@ use kafka_protocol::protocol::StrBytes;
 use tokio::sync::SetOnce;
 use tokio::time::Instant;
 
+use crate::api::call::CloseConnection;
 use crate::api::queues::share_fetch::sessions::ShareConnection;
 use crate::api::records::produce::sequences::UnresolvedBatches;
 use crate::api::records::redirect::Redirector;
@@ -21,7 +23,8 @@ use crate::broker::jobs::ConnectionId;
 use crate::cluster::handshake::{ChannelBinding, PeerSession};
 use crate::cluster::peer_connections::PEER_API_KEY;
 use crate::limits::connections::ConnectionLease;
-use crate::limits::memory::{Account, SessionMemory};
+use crate::limits::memory::{ALLOWANCE_BYTES, Account};
+use crate::limits::pool::Permit;
 use crate::limits::rate_meters::Mute;
 use crate::metadata::clients::Client;
 
@@ -39,6 +42,9 @@ pub struct ConnectionState {
     /// Set when no more requests are read. The client may have retried its pending requests on
     /// another connection.
     pub(crate) disconnected: SetOnce<()>,
+    /// Whether the broker has closed the connection, because other clients needed its memory or its
+    /// place. The client may then never have received its last response.
+    pub(crate) closed_by_broker: AtomicBool,
 }
 
 /// The producer activity seen on a connection. It keeps a delayed or rejected request from
@@ -47,17 +53,25 @@ pub struct ConnectionState {
 pub(crate) struct ProducerHistory {
     pub(super) transactions: ConnectionTransactions,
     pub(super) batches: UnresolvedBatches,
-    /// The history owns its reservation, because the history can outlive its connection.
-    memory: Mutex<Option<SessionMemory>>,
+    /// The history owns its permit, because the history can outlive its connection.
+    memory: Mutex<Option<Permit>>,
 }
 
 impl ProducerHistory {
-    /// Charges the history's current size to its connection's account, and returns it in bytes.
-    pub(crate) fn charge(&self, account: &Arc<Account>) -> usize {
-        let mut memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
+    /// Charges the history to the `producers` pool, unless the history is small.
+    ///
+    /// # Errors
+    /// Returns [`CloseConnection`] if the history has grown, and the pool has no room.
+    pub(crate) fn charge(&self, account: &Account) -> Result<(), CloseConnection> {
         let bytes = self.transactions.memory_bytes() + self.batches.memory_bytes();
-        memory.get_or_insert_with(|| SessionMemory::new(account.empty_reservation())).resize(bytes);
-        bytes
+        let mut memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
+        if bytes <= ALLOWANCE_BYTES {
+            *memory = None;
+            return Ok(());
+        }
+        let empty = || account.pools().producers.empty_permit(account.client());
+        let has_room = memory.get_or_insert_with(empty).try_resize(bytes);
+        has_room.then_some(()).ok_or_else(CloseConnection::no_memory_for_producers)
     }
 }
 

@@ -29,8 +29,9 @@ pub struct ApiSpec {
     pub schema: &'static [Field],
     /// The permissions that the request requires.
     pub permissions: RequiredPermissions,
-    /// The memory for each array element of the request, in bytes: decoded, in the handler, in a
-    /// write batch and in the response. Memory that depends on the broker's state comes on top.
+    /// The memory for each element of the request's outermost arrays, in bytes: decoded, in the
+    /// handler, in a write batch and in the response. A nested element is charged the same, but at
+    /// most [`DEFAULT_ELEMENT_BYTES`]. The runners charge what follows the broker's state.
     pub(super) element_bytes: usize,
     /// Starts the handler.
     pub(super) handler: fn(&ApiCall) -> HandlerFuture<'_>,
@@ -44,7 +45,7 @@ impl ApiSpec {
     }
 }
 
-/// The usual [`ApiSpec::element_bytes`]. It covers a partition of a `Produce` or `Fetch`.
+/// The usual [`ApiSpec::element_bytes`]. It covers a partition of a `Produce`.
 pub(super) const DEFAULT_ELEMENT_BYTES: usize = 640;
 
 /// The [`ApiSpec::first_flexible_version`] of an API that has no flexible version.
@@ -67,7 +68,7 @@ pub const APIS: &[ApiSpec] = &[
         first_flexible_version: 12,
         schema: schemas::FETCH,
         permissions: RequiredPermissions::NONE.topic(Read),
-        element_bytes: DEFAULT_ELEMENT_BYTES,
+        element_bytes: 192, // What a waiting fetch keeps. Its plan is charged as its response.
         handler: |call| ready_handler(records::fetch::handle(call)),
     },
     ApiSpec {
@@ -77,7 +78,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::LIST_OFFSETS,
         permissions: RequiredPermissions::NONE.topic(Describe),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(records::list_offsets::handle),
+        handler: |call| call.run(records::list_offsets::handle),
     },
     ApiSpec {
         key: ApiKey::Metadata,
@@ -86,7 +87,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::METADATA,
         permissions: RequiredPermissions::NONE.topic(Describe).cluster(Describe),
         element_bytes: 384,
-        handler: |call| call.run_after_earlier_responses(topics::metadata::handle),
+        handler: |call| call.run(topics::metadata::handle),
     },
     ApiSpec {
         key: ApiKey::OffsetCommit,
@@ -95,7 +96,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::OFFSET_COMMIT,
         permissions: RequiredPermissions::NONE.group(Read).topic(Read),
         element_bytes: 384,
-        handler: |call| call.run_coordinator_write(groups::offset_commit::handle),
+        handler: |call| call.run_in_coordinator(groups::offset_commit::handle),
     },
     ApiSpec {
         key: ApiKey::OffsetFetch,
@@ -104,7 +105,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::OFFSET_FETCH,
         permissions: RequiredPermissions::NONE.group(Describe).topic(Describe),
         element_bytes: 256,
-        handler: |call| call.run_coordinator_read(groups::offset_fetch::handle),
+        handler: |call| call.run_in_coordinator(groups::offset_fetch::handle),
     },
     ApiSpec {
         key: ApiKey::FindCoordinator,
@@ -113,7 +114,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::FIND_COORDINATOR,
         permissions: RequiredPermissions::NONE.group(Describe).transactional_id(Describe),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(groups::find_coordinator::handle),
+        handler: |call| call.run(groups::find_coordinator::handle),
     },
     // segmentio/kafka-go supports only up to version 1, and brod only version 0.
     ApiSpec {
@@ -123,7 +124,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::JOIN_GROUP,
         permissions: RequiredPermissions::NONE.group(Read),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_rebalance(groups::join_group::handle),
+        handler: |call| call.run_in_coordinator(groups::join_group::handle),
     },
     ApiSpec {
         key: ApiKey::Heartbeat,
@@ -150,7 +151,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::SYNC_GROUP,
         permissions: RequiredPermissions::NONE.group(Read),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_rebalance(groups::sync_group::handle),
+        handler: |call| call.run_in_coordinator(groups::sync_group::handle),
     },
     ApiSpec {
         key: ApiKey::DescribeGroups,
@@ -159,7 +160,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::DESCRIBE_GROUPS,
         permissions: RequiredPermissions::NONE.group(Describe),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_coordinator_read(groups::describe_groups::handle),
+        handler: |call| call.run_in_coordinator(groups::describe_groups::handle),
     },
     ApiSpec {
         key: ApiKey::ListGroups,
@@ -168,7 +169,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::LIST_GROUPS,
         permissions: RequiredPermissions::NONE.group(Describe).or_cluster(Describe),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_coordinator_read(groups::list_groups::handle),
+        handler: |call| call.run_in_coordinator(groups::list_groups::handle),
     },
     ApiSpec {
         key: ApiKey::SaslHandshake,
@@ -195,7 +196,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::CREATE_TOPICS,
         permissions: RequiredPermissions::NONE.topic(Create).or_cluster(Create),
         element_bytes: 6_144,
-        handler: |call| call.run_on_connection_task(topics::create_topics::handle),
+        handler: |call| call.run(topics::create_topics::handle),
     },
     ApiSpec {
         key: ApiKey::DeleteTopics,
@@ -204,7 +205,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::DELETE_TOPICS,
         permissions: RequiredPermissions::NONE.topic(Delete).or_cluster(Delete),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(topics::delete_topics::handle),
+        handler: |call| call.run(topics::delete_topics::handle),
     },
     ApiSpec {
         key: ApiKey::DeleteRecords,
@@ -213,7 +214,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::DELETE_RECORDS,
         permissions: RequiredPermissions::NONE.topic(Delete),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(records::delete_records::handle),
+        handler: |call| call.run(records::delete_records::handle),
     },
     ApiSpec {
         key: ApiKey::InitProducerId,
@@ -222,7 +223,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::INIT_PRODUCER_ID,
         permissions: RequiredPermissions::NONE.transactional_id(Write).cluster(IdempotentWrite),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(transactions::init_producer_id::handle),
+        handler: |call| call.run(transactions::init_producer_id::handle),
     },
     ApiSpec {
         key: ApiKey::OffsetForLeaderEpoch,
@@ -231,7 +232,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::OFFSET_FOR_LEADER_EPOCH,
         permissions: RequiredPermissions::NONE.topic(Describe).or_cluster(ClusterAction),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(records::offset_for_leader_epoch::handle),
+        handler: |call| call.run(records::offset_for_leader_epoch::handle),
     },
     ApiSpec {
         key: ApiKey::AddPartitionsToTxn,
@@ -240,7 +241,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::ADD_PARTITIONS_TO_TXN,
         permissions: RequiredPermissions::NONE.transactional_id(Write).topic(Write),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(transactions::add_partitions_to_txn::handle),
+        handler: |call| call.run(transactions::add_partitions_to_txn::handle),
     },
     ApiSpec {
         key: ApiKey::AddOffsetsToTxn,
@@ -249,7 +250,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::ADD_OFFSETS_TO_TXN,
         permissions: RequiredPermissions::NONE.transactional_id(Write).group(Read),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(transactions::add_offsets_to_txn::handle),
+        handler: |call| call.run(transactions::add_offsets_to_txn::handle),
     },
     ApiSpec {
         key: ApiKey::EndTxn,
@@ -258,7 +259,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::END_TXN,
         permissions: RequiredPermissions::NONE.transactional_id(Write),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(transactions::end_txn::handle),
+        handler: |call| call.run(transactions::end_txn::handle),
     },
     ApiSpec {
         key: ApiKey::WriteTxnMarkers,
@@ -267,7 +268,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::WRITE_TXN_MARKERS,
         permissions: RequiredPermissions::NONE.cluster(Alter).or_cluster(ClusterAction),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(transactions::write_txn_markers::handle),
+        handler: |call| call.run(transactions::write_txn_markers::handle),
     },
     ApiSpec {
         key: ApiKey::TxnOffsetCommit,
@@ -276,7 +277,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::TXN_OFFSET_COMMIT,
         permissions: RequiredPermissions::NONE.transactional_id(Write).group(Read).topic(Read),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_coordinator_write(transactions::txn_offset_commit::handle),
+        handler: |call| call.run_in_coordinator(transactions::txn_offset_commit::handle),
     },
     ApiSpec {
         key: ApiKey::DescribeAcls,
@@ -285,7 +286,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::DESCRIBE_ACLS,
         permissions: RequiredPermissions::NONE.cluster(Describe),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_metadata_scan(security::describe_acls::handle),
+        handler: |call| call.run_metadata_read(security::describe_acls::handle),
     },
     ApiSpec {
         key: ApiKey::CreateAcls,
@@ -294,7 +295,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::CREATE_ACLS,
         permissions: RequiredPermissions::NONE.cluster(Alter),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(security::create_acls::handle),
+        handler: |call| call.run(security::create_acls::handle),
     },
     ApiSpec {
         key: ApiKey::DeleteAcls,
@@ -303,7 +304,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::DELETE_ACLS,
         permissions: RequiredPermissions::NONE.cluster(Alter),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(security::delete_acls::handle),
+        handler: |call| call.run(security::delete_acls::handle),
     },
     ApiSpec {
         key: ApiKey::DescribeConfigs,
@@ -315,7 +316,7 @@ pub const APIS: &[ApiSpec] = &[
             .group(DescribeConfigs)
             .cluster(DescribeConfigs),
         element_bytes: 1_536,
-        handler: |call| call.run_on_connection_task(configs::describe_configs::handle),
+        handler: |call| call.run(configs::describe_configs::handle),
     },
     ApiSpec {
         key: ApiKey::AlterConfigs,
@@ -327,7 +328,7 @@ pub const APIS: &[ApiSpec] = &[
             .group(AlterConfigs)
             .cluster(AlterConfigs),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(configs::alter_configs::handle),
+        handler: |call| call.run(configs::alter_configs::handle),
     },
     ApiSpec {
         key: ApiKey::AlterReplicaLogDirs,
@@ -336,7 +337,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::ALTER_REPLICA_LOG_DIRS,
         permissions: RequiredPermissions::NONE.cluster(Alter),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(cluster::alter_replica_log_dirs::handle),
+        handler: |call| call.run(cluster::alter_replica_log_dirs::handle),
     },
     ApiSpec {
         key: ApiKey::DescribeLogDirs,
@@ -345,7 +346,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::DESCRIBE_LOG_DIRS,
         permissions: RequiredPermissions::NONE.cluster(Describe),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(cluster::describe_log_dirs::handle),
+        handler: |call| call.run(cluster::describe_log_dirs::handle),
     },
     ApiSpec {
         key: ApiKey::SaslAuthenticate,
@@ -363,7 +364,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::CREATE_PARTITIONS,
         permissions: RequiredPermissions::NONE.topic(Alter),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(topics::create_partitions::handle),
+        handler: |call| call.run(topics::create_partitions::handle),
     },
     ApiSpec {
         key: ApiKey::CreateDelegationToken,
@@ -372,7 +373,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::CREATE_DELEGATION_TOKEN,
         permissions: RequiredPermissions::NONE,
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(security::delegation_tokens::create),
+        handler: |call| call.run(security::delegation_tokens::create),
     },
     ApiSpec {
         key: ApiKey::RenewDelegationToken,
@@ -381,7 +382,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::RENEW_DELEGATION_TOKEN,
         permissions: RequiredPermissions::NONE,
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(security::delegation_tokens::renew),
+        handler: |call| call.run(security::delegation_tokens::renew),
     },
     ApiSpec {
         key: ApiKey::ExpireDelegationToken,
@@ -390,7 +391,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::RENEW_DELEGATION_TOKEN,
         permissions: RequiredPermissions::NONE,
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(security::delegation_tokens::expire),
+        handler: |call| call.run(security::delegation_tokens::expire),
     },
     ApiSpec {
         key: ApiKey::DescribeDelegationToken,
@@ -399,7 +400,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::DESCRIBE_DELEGATION_TOKEN,
         permissions: RequiredPermissions::NONE,
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(security::delegation_tokens::describe),
+        handler: |call| call.run(security::delegation_tokens::describe),
     },
     ApiSpec {
         key: ApiKey::DeleteGroups,
@@ -408,7 +409,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::DELETE_GROUPS,
         permissions: RequiredPermissions::NONE.group(Delete),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(groups::delete_groups::handle),
+        handler: |call| call.run(groups::delete_groups::handle),
     },
     ApiSpec {
         key: ApiKey::ElectLeaders,
@@ -429,7 +430,7 @@ pub const APIS: &[ApiSpec] = &[
             .group(AlterConfigs)
             .cluster(AlterConfigs),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(configs::incremental_alter_configs::handle),
+        handler: |call| call.run(configs::incremental_alter_configs::handle),
     },
     ApiSpec {
         key: ApiKey::AlterPartitionReassignments,
@@ -438,7 +439,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::ALTER_PARTITION_REASSIGNMENTS,
         permissions: RequiredPermissions::NONE.cluster(Alter),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(topics::alter_partition_reassignments::handle),
+        handler: |call| call.run(topics::alter_partition_reassignments::handle),
     },
     ApiSpec {
         key: ApiKey::ListPartitionReassignments,
@@ -456,7 +457,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::OFFSET_DELETE,
         permissions: RequiredPermissions::NONE.group(Delete).topic(Read),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_coordinator_write(groups::offset_delete::handle),
+        handler: |call| call.run_in_coordinator(groups::offset_delete::handle),
     },
     ApiSpec {
         key: ApiKey::DescribeClientQuotas,
@@ -465,7 +466,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::DESCRIBE_CLIENT_QUOTAS,
         permissions: RequiredPermissions::NONE.cluster(DescribeConfigs),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_metadata_scan(configs::describe_client_quotas::handle),
+        handler: |call| call.run_metadata_read(configs::describe_client_quotas::handle),
     },
     ApiSpec {
         key: ApiKey::AlterClientQuotas,
@@ -474,7 +475,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::ALTER_CLIENT_QUOTAS,
         permissions: RequiredPermissions::NONE.cluster(AlterConfigs),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(configs::alter_client_quotas::handle),
+        handler: |call| call.run(configs::alter_client_quotas::handle),
     },
     ApiSpec {
         key: ApiKey::DescribeUserScramCredentials,
@@ -483,7 +484,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::DESCRIBE_USER_SCRAM_CREDENTIALS,
         permissions: RequiredPermissions::NONE.cluster(Describe),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_metadata_scan(security::describe_user_scram_credentials::handle),
+        handler: |call| call.run_metadata_read(security::describe_user_scram_credentials::handle),
     },
     ApiSpec {
         key: ApiKey::AlterUserScramCredentials,
@@ -492,7 +493,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::ALTER_USER_SCRAM_CREDENTIALS,
         permissions: RequiredPermissions::NONE.cluster(Alter),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(security::alter_user_scram_credentials::handle),
+        handler: |call| call.run(security::alter_user_scram_credentials::handle),
     },
     ApiSpec {
         key: ApiKey::DescribeQuorum,
@@ -510,7 +511,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::UPDATE_FEATURES,
         permissions: RequiredPermissions::NONE.cluster(Alter),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(cluster::update_features::handle),
+        handler: |call| call.run(cluster::update_features::handle),
     },
     ApiSpec {
         key: ApiKey::DescribeCluster,
@@ -528,7 +529,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::DESCRIBE_PRODUCERS,
         permissions: RequiredPermissions::NONE.topic(Read),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(records::describe_producers::handle),
+        handler: |call| call.run(records::describe_producers::handle),
     },
     ApiSpec {
         key: ApiKey::UnregisterBroker,
@@ -546,7 +547,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::DESCRIBE_TRANSACTIONS,
         permissions: RequiredPermissions::NONE.transactional_id(Describe).topic(Describe),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(transactions::describe_transactions::handle),
+        handler: |call| call.run(transactions::describe_transactions::handle),
     },
     ApiSpec {
         key: ApiKey::ListTransactions,
@@ -555,7 +556,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::LIST_TRANSACTIONS,
         permissions: RequiredPermissions::NONE.transactional_id(Describe),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(transactions::list_transactions::handle),
+        handler: |call| call.run(transactions::list_transactions::handle),
     },
     ApiSpec {
         key: ApiKey::ConsumerGroupHeartbeat,
@@ -564,7 +565,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::CONSUMER_GROUP_HEARTBEAT,
         permissions: RequiredPermissions::NONE.group(Read).topic(Describe),
         element_bytes: 192,
-        handler: |call| call.run_on_connection_task(groups::consumer_group_heartbeat::handle),
+        handler: |call| call.run(groups::consumer_group_heartbeat::handle),
     },
     ApiSpec {
         key: ApiKey::ConsumerGroupDescribe,
@@ -573,7 +574,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::CONSUMER_GROUP_DESCRIBE,
         permissions: RequiredPermissions::NONE.group(Describe).topic(Describe),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_coordinator_read(groups::consumer_group_describe::handle),
+        handler: |call| call.run_in_coordinator(groups::consumer_group_describe::handle),
     },
     ApiSpec {
         key: ApiKey::ListConfigResources,
@@ -582,7 +583,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::LIST_CONFIG_RESOURCES,
         permissions: RequiredPermissions::NONE.cluster(DescribeConfigs),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_metadata_scan(configs::list_config_resources::handle),
+        handler: |call| call.run_metadata_read(configs::list_config_resources::handle),
     },
     ApiSpec {
         key: ApiKey::DescribeTopicPartitions,
@@ -591,7 +592,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::DESCRIBE_TOPIC_PARTITIONS,
         permissions: RequiredPermissions::NONE.topic(Describe),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_metadata_scan(topics::describe_topic_partitions::handle),
+        handler: |call| call.run_metadata_read(topics::describe_topic_partitions::handle),
     },
     ApiSpec {
         key: ApiKey::ShareGroupHeartbeat,
@@ -609,7 +610,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::CONSUMER_GROUP_DESCRIBE,
         permissions: RequiredPermissions::NONE.group(Describe).topic(Describe),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_coordinator_read(queues::share_group_describe::handle),
+        handler: |call| call.run_in_coordinator(queues::share_group_describe::handle),
     },
     ApiSpec {
         key: ApiKey::ShareFetch,
@@ -636,7 +637,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::DESCRIBE_SHARE_GROUP_OFFSETS,
         permissions: RequiredPermissions::NONE.group(Describe).topic(Describe),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(queues::describe_share_group_offsets::handle),
+        handler: |call| call.run_in_coordinator(queues::describe_share_group_offsets::handle),
     },
     ApiSpec {
         key: ApiKey::AlterShareGroupOffsets,
@@ -645,7 +646,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::ALTER_SHARE_GROUP_OFFSETS,
         permissions: RequiredPermissions::NONE.group(Read).topic(Read),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(queues::alter_share_group_offsets::handle),
+        handler: |call| call.run(queues::alter_share_group_offsets::handle),
     },
     ApiSpec {
         key: ApiKey::DeleteShareGroupOffsets,
@@ -654,7 +655,7 @@ pub const APIS: &[ApiSpec] = &[
         schema: schemas::DELETE_SHARE_GROUP_OFFSETS,
         permissions: RequiredPermissions::NONE.group(Delete).topic(Read),
         element_bytes: DEFAULT_ELEMENT_BYTES,
-        handler: |call| call.run_on_connection_task(queues::delete_share_group_offsets::handle),
+        handler: |call| call.run(queues::delete_share_group_offsets::handle),
     },
 ];
 

@@ -279,12 +279,14 @@ impl Activity {
     /// Takes a sample, unless the broker is stale or has just taken one.
     pub async fn sample(&self, broker: &BrokerHandle, metrics: &Metrics, now: Now) {
         let elapsed_ms = now.elapsed_ms.saturating_sub(self.state().sampled_at_ms);
-        let Some(image) = broker.fresh_image().filter(|_| elapsed_ms >= MIN_SAMPLE_INTERVAL_MS)
-        else {
+        if elapsed_ms < MIN_SAMPLE_INTERVAL_MS {
             return;
+        }
+        let (topics, epochs) = match broker.fresh_image() {
+            Some(image) => (self.read_traffic(&image, elapsed_ms), shard_epochs(&image)),
+            None => return,
         };
         let latencies = metrics.produce_latencies();
-        let topics = self.read_traffic(&image, elapsed_ms);
         let lag = self.read_lag(broker, now).await;
 
         let mut state = self.state();
@@ -305,7 +307,6 @@ impl Activity {
         if let Some(LagReading { by_group, watched, .. }) = lag {
             groups = Some(Largest::new(Vec::from_iter(by_group), MAX_GROUPS, |lag| *lag));
             state.watched = Arc::new(watched);
-            let epochs = shard_epochs(&image);
             if state.shard_epochs != epochs {
                 state.shard_epochs = epochs;
                 state.watched_since_ms = now.elapsed_ms;

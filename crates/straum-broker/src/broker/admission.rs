@@ -65,7 +65,9 @@ pub(super) struct Admission {
 fn changes_only_quotas_or_acls(batch: &WriteBatch) -> bool {
     batch.commands().all(|command| {
         let Command::SetRegister { name, .. } = command else { return false };
-        name == QUOTAS_VERSION || name.starts_with(QUOTA_PREFIX) || name.starts_with(ACL_PREFIX)
+        [QUOTAS_VERSION, REVOCATIONS].contains(&name)
+            || name.starts_with(QUOTA_PREFIX)
+            || name.starts_with(ACL_PREFIX)
     })
 }
 

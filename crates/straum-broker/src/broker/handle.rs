@@ -4,7 +4,10 @@
 //! one connection stay ordered while they are pipelined.
 
 use std::collections::BTreeSet;
+use std::marker::PhantomData;
+use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::{fmt, io, thread};
 
@@ -27,6 +30,7 @@ use crate::broker::{
 use crate::cluster::handshake::{self, ClusterSecret};
 use crate::cluster::membership::Departure;
 use crate::limits::allotments::MemoryAllotments;
+use crate::limits::memory::MemoryPools;
 use crate::metadata::cluster_version::SupportedVersions;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::LeaderHints;
@@ -45,8 +49,8 @@ pub enum BrokerError {
     Unavailable,
     /// The broker has stopped.
     ShuttingDown,
-    /// The job's request has waited too long, and its sender's permissions may have ended.
-    StaleAuthorization,
+    /// The job's user was deleted, or its SASL session has long expired.
+    Revoked,
 }
 
 impl fmt::Display for BrokerError {
@@ -54,14 +58,57 @@ impl fmt::Display for BrokerError {
         f.write_str(match self {
             Self::Unavailable => "the broker cannot reach its storage",
             Self::ShuttingDown => "the broker is stopping",
-            Self::StaleAuthorization => {
-                "permissions changed or the SASL session expired while a request was delayed"
-            }
+            Self::Revoked => "the user was deleted, or the SASL session has expired",
         })
     }
 }
 
 impl std::error::Error for BrokerError {}
+
+/// A published [`MetadataImage`]. The guard is not `Send`, so a task cannot hold it across an
+/// `await`. A request that waits therefore neither keeps replaced metadata in memory, nor acts on
+/// permissions that have ended meanwhile.
+///
+/// ```
+/// # use straum_broker::broker::handle::BrokerHandle;
+/// fn spawn_reader(broker: BrokerHandle) {
+///     tokio::spawn(async move {
+///         let version = broker.image().cluster_version();
+///         tokio::task::yield_now().await;
+///         version.level
+///     });
+/// }
+/// ```
+///
+/// ```compile_fail
+/// # use straum_broker::broker::handle::BrokerHandle;
+/// fn spawn_reader(broker: BrokerHandle) {
+///     tokio::spawn(async move {
+///         let image = broker.image();
+///         tokio::task::yield_now().await;
+///         image.cluster_version().level
+///     });
+/// }
+/// ```
+#[derive(Debug)]
+pub struct ImageGuard {
+    image: Arc<MetadataImage>,
+    not_send: PhantomData<*const ()>,
+}
+
+impl ImageGuard {
+    fn new(published: &PublishedImage) -> Self {
+        Self { image: Arc::clone(&published.image), not_send: PhantomData }
+    }
+}
+
+impl Deref for ImageGuard {
+    type Target = MetadataImage;
+
+    fn deref(&self) -> &MetadataImage {
+        &self.image
+    }
+}
 
 /// The state that the event loop publishes to connection tasks.
 #[derive(Debug)]
@@ -109,13 +156,14 @@ impl Mailbox {
 }
 
 /// Queues jobs for the broker's thread, which runs those of one connection in order. The queue is
-/// bounded by the memory budget for requests.
+/// bounded by the memory pools, since a job keeps its request's memory.
 #[derive(Clone, Debug)]
 pub struct BrokerHandle {
     jobs: Sender<Job>,
     published: watch::Receiver<PublishedImage>,
     health: Arc<StorageHealth>,
     memory: MemoryAllotments,
+    pools: Arc<MemoryPools>,
     cluster_versions: SupportedVersions,
 }
 
@@ -188,11 +236,12 @@ impl BrokerHandle {
             Mailbox { jobs: queued, published: sender, health: Arc::clone(&health), settled_at };
         let memory = broker.options.memory;
         let cluster_versions = broker.options.cluster_versions;
-        (Self { jobs, published, health, memory, cluster_versions }, mailbox)
+        let pools = MemoryPools::new(&memory);
+        (Self { jobs, published, health, memory, pools, cluster_versions }, mailbox)
     }
 
-    /// Queues a job that delivers its result through the sender. Every read and write of a request
-    /// passes through here, so this is where a delayed request loses its permissions.
+    /// Queues a job that delivers its result through the sender. A job of a request checks the
+    /// ACLs itself. Only whether the request still has a user is checked here.
     fn enqueue<T: Send + 'static, F: FnOnce(&mut Broker, ResultSender<T>) + Send + 'static>(
         &self,
         job: F,
@@ -200,8 +249,8 @@ impl BrokerHandle {
         let (sender, result) = oneshot::channel();
         let sender = ResultSender { sender, request: RequestScope::current() };
         let work = move |broker: &mut Broker| match &sender.request {
-            Some(request) if request.authorization.is_stale(&broker.image) => {
-                sender.sender.send(Err(BrokerError::StaleAuthorization)).ok();
+            Some(request) if request.is_revoked(&broker.image) => {
+                sender.sender.send(Err(BrokerError::Revoked)).ok();
             }
             _ => job(broker, sender),
         };
@@ -228,22 +277,22 @@ impl BrokerHandle {
         self.memory
     }
 
-    /// Returns the newest durable image, even if it is stale.
-    pub fn image(&self) -> Arc<MetadataImage> {
-        Arc::clone(&self.published.borrow().image)
+    /// Returns the pools into which the clients' allotment is divided.
+    pub fn pools(&self) -> &Arc<MemoryPools> {
+        &self.pools
     }
 
-    /// Returns the [`MetadataImage::permissions_version`] of the newest durable image.
-    pub(crate) fn permissions_version(&self) -> u64 {
-        self.published.borrow().image.permissions_version()
+    /// Returns the newest durable image, even if it is stale.
+    pub fn image(&self) -> ImageGuard {
+        ImageGuard::new(&self.published.borrow())
     }
 
     /// Returns the newest durable image, or `None` if the broker is stale: it has not confirmed the
     /// end of the journal within the last ten seconds.
-    pub(crate) fn fresh_image(&self) -> Option<Arc<MetadataImage>> {
+    pub(crate) fn fresh_image(&self) -> Option<ImageGuard> {
         let published = self.published.borrow();
         let is_fresh = published.fresh_until.is_none_or(|until| Instant::now() < until);
-        is_fresh.then(|| Arc::clone(&published.image))
+        is_fresh.then(|| ImageGuard::new(&published))
     }
 
     /// Returns the brokers among which partitions are spread, or `None` if there can be no others.
@@ -299,7 +348,9 @@ impl BrokerHandle {
         self.enqueue(|broker, sender| {
             let (batch, value) = build(broker);
             let is_late = sender.request.as_ref().is_some_and(|request| {
-                request.reject_as_late_if(!batch.is_empty() && broker.may_predate_pause(request))
+                let is_late = !batch.is_empty() && broker.may_predate_pause(request);
+                request.may_predate_pause.fetch_or(is_late, Ordering::Relaxed);
+                request.reject_as_late_if(is_late)
             });
             let callback = Box::new(move |result| sender.send((value, result)));
             let proposer = ProposalRecipient::Task(callback);
@@ -343,7 +394,7 @@ impl BrokerHandle {
     ///
     /// # Errors
     /// Fails if the broker is stale or has stopped.
-    pub async fn read_barrier(&self) -> Result<Arc<MetadataImage>, BrokerError> {
+    pub async fn read_barrier(&self) -> Result<ImageGuard, BrokerError> {
         self.read(|_| ()).await.map(|()| self.image())
     }
 

@@ -1,13 +1,12 @@
 //! The queue of the broker's thread. It divides that thread's time fairly among users, and a user's
 //! portion among its connections. It also reports jobs that hold the thread for too long.
 
-use std::borrow::Borrow;
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::fmt::{self, Display};
 use std::hash::Hash;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crossbeam_channel::Receiver;
@@ -15,24 +14,24 @@ use foldhash::HashMap;
 use rustix::time::{ClockId, clock_gettime};
 use straum_protocol::names::api_name;
 use tokio::time::Instant;
+use tracing::Span;
 
 use crate::audit::MissingPermissions;
 use crate::broker::Broker;
-use crate::limits::memory::Reservation;
+use crate::limits::memory::RequestMemory;
 use crate::metadata::clients::Client;
 use crate::metadata::image::MetadataImage;
 use crate::metrics::Metrics;
 
-/// The time after which work that can be divided ends its job, and queues another.
+/// The time after which background work that can be divided ends its job, and queues another.
 pub(crate) const TIME_SLICE: Duration = Duration::from_millis(1);
 
-/// A job that takes longer than this is logged.
-const MAX_JOB_TIME: Duration = Duration::from_millis(10);
+/// A job that takes longer than this is logged, because every client notices it.
+const MAX_JOB_TIME: Duration = Duration::from_millis(100);
 
-/// How long a request keeps the permissions with which it was authorized, once they may have ended.
-/// A client could otherwise keep its permissions at will, by delaying a request. No admin request
-/// has a longer timeout.
-const AUTHORIZATION_GRACE_PERIOD: Duration = Duration::from_secs(25);
+/// How long the jobs of a request may still run after its SASL session has expired. It covers the
+/// longest poll, and the longest timeout of an admin request.
+const SESSION_GRACE_PERIOD: Duration = Duration::from_secs(60 + 25);
 
 tokio::task_local! {
     /// The request on whose behalf the current task queues jobs.
@@ -55,23 +54,20 @@ pub struct RequestScope {
     pub(crate) waiting_since: Instant,
     /// When the request had been read completely.
     pub(crate) received_at: Instant,
-    /// How long its permissions last.
-    pub(crate) authorization: RequestAuthorization,
+    /// The id of the SCRAM user that the client authenticated as, who may since have been deleted.
+    pub(crate) user_id: Option<u64>,
+    /// When the SASL session that admitted the request expires, if ever.
+    pub(crate) session_expires_at: Option<Instant>,
     /// Whether the request was rejected because its client may have given up on it.
     pub(crate) is_late: AtomicBool,
+    /// Whether the reason for that was a pause of the broker.
+    pub(crate) may_predate_pause: AtomicBool,
     /// The memory for everything that the request reads, builds or writes.
-    pub(crate) memory: Reservation,
-    /// Whether the request or its response is large enough to delay the other connections of its
-    /// thread.
-    pub(crate) is_large: AtomicBool,
+    pub(crate) memory: RequestMemory,
     /// The permissions that the request was found to lack.
     pub(crate) missing_permissions: MissingPermissions,
-}
-
-impl Borrow<Reservation> for RequestScope {
-    fn borrow(&self) -> &Reservation {
-        &self.memory
-    }
+    /// The span in which the request's handler and jobs log.
+    pub(crate) span: Span,
 }
 
 impl RequestScope {
@@ -85,42 +81,23 @@ impl RequestScope {
         self.is_late.fetch_or(condition, Ordering::Relaxed);
         condition
     }
-}
 
-/// Decides when a delayed request loses the permissions with which it arrived.
-#[derive(Debug)]
-pub(crate) struct RequestAuthorization {
-    /// The [`MetadataImage::permissions_version`] at arrival, unless the request needs no
-    /// permissions.
-    pub(crate) permissions_version: Option<u64>,
-    /// When the SASL session that admitted the request expires, if ever.
-    pub(crate) session_expires_at: Option<Instant>,
-    /// The start of the grace period: see [`restart_grace_period`](Self::restart_grace_period).
-    pub(crate) authorized_at: Mutex<Instant>,
-}
-
-impl RequestAuthorization {
     /// Returns whether the SASL session that admitted the request has expired.
     pub(crate) fn has_session_expired(&self) -> bool {
         self.session_expires_at.is_some_and(|expiry| Instant::now() >= expiry)
     }
 
-    /// Excuses a wait that is part of the protocol, such as a long poll. What the request reads or
-    /// writes afterward must be authorized again.
-    pub(crate) fn restart_grace_period(&self) {
-        *self.lock_authorized_at() = Instant::now();
+    /// Returns whether `image` no longer has the user who sent the request. That user's ACLs may
+    /// remain, and would otherwise let a delayed request act.
+    pub(crate) fn is_user_deleted(&self, image: &MetadataImage) -> bool {
+        let current_id = || image.users().user_id(self.client.principal.strip_prefix("User:")?);
+        self.user_id.is_some_and(|id| current_id() != Some(id))
     }
 
-    fn lock_authorized_at(&self) -> MutexGuard<'_, Instant> {
-        self.authorized_at.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Returns whether the request is too old for permissions that may have ended since it arrived.
-    pub(super) fn is_stale(&self, image: &MetadataImage) -> bool {
-        let has_changed =
-            self.permissions_version.is_some_and(|version| version != image.permissions_version());
-        (has_changed || self.has_session_expired())
-            && self.lock_authorized_at().elapsed() > AUTHORIZATION_GRACE_PERIOD
+    /// Returns whether the request may run no more jobs.
+    pub(super) fn is_revoked(&self, image: &MetadataImage) -> bool {
+        let is_long_expired = |expiry: Instant| expiry.elapsed() > SESSION_GRACE_PERIOD;
+        self.session_expires_at.is_some_and(is_long_expired) || self.is_user_deleted(image)
     }
 }
 
@@ -133,6 +110,12 @@ impl ConnectionId {
     pub(crate) fn generate() -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         Self(NEXT.fetch_add(1, Ordering::Relaxed))
+    }
+}
+
+impl Display for ConnectionId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
     }
 }
 
@@ -164,7 +147,9 @@ impl Job {
         let delays_others = self.request.is_none() && !broker.completions.is_empty();
         let cpu_before = delays_others.then(thread_cpu_time);
         let started_at = timer.start();
+        let span = self.request.as_ref().map(|request| request.span.enter());
         (self.work)(broker);
+        drop(span);
         let elapsed = started_at.elapsed();
 
         let Some(request) = self.request else {
@@ -398,7 +383,8 @@ mod tests {
 
     use super::*;
     use crate::broker::handle::{BrokerError, BrokerHandle};
-    use crate::limits::memory::MemoryBudget;
+    use crate::limits::allotments::MemoryAllotments;
+    use crate::limits::memory::{Account, MemoryPools, PoolKind};
     use crate::metadata::nodes::Node;
     use crate::metadata::security_protocol::SecurityProtocol;
 
@@ -411,9 +397,7 @@ mod tests {
             protocol: SecurityProtocol::default(),
             broker: Node::standalone(String::new(), 0),
         });
-        let memory = MemoryBudget::new(1, crate::limits::memory::PinnedMemory::default())
-            .open_account(String::new(), 1)
-            .empty_reservation();
+        let account = Account::new(&MemoryPools::new(&MemoryAllotments::default()), client.key());
         Arc::new(RequestScope {
             missing_permissions: MissingPermissions::default(),
             api_key: 0,
@@ -422,14 +406,12 @@ mod tests {
             connection: ConnectionId::generate(),
             waiting_since: Instant::now(),
             received_at: Instant::now(),
-            authorization: RequestAuthorization {
-                permissions_version: None,
-                session_expires_at: None,
-                authorized_at: Instant::now().into(),
-            },
-            memory,
-            is_large: false.into(),
+            user_id: None,
+            session_expires_at: None,
+            memory: RequestMemory::new(account.empty_charge(PoolKind::Requests)),
+            span: Span::none(),
             is_late: false.into(),
+            may_predate_pause: false.into(),
         })
     }
 
@@ -460,27 +442,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn old_request_runs_no_job_once_its_permissions_may_have_ended() {
-        let broker = Fixture::new().broker;
-        let current = broker.image().permissions_version();
-        let (handle, _exit) = BrokerHandle::start(broker, Metrics::default()).unwrap();
-        let run = async |age, permissions_version, session_expires_at| {
-            let authorization = RequestAuthorization {
-                permissions_version: Some(permissions_version),
-                session_expires_at,
-                authorized_at: Mutex::new(Instant::now() - age),
-            };
-            let request =
-                RequestScope { authorization, ..Arc::into_inner(connection("a")).unwrap() };
+    async fn request_runs_no_job_once_its_user_is_deleted_or_its_session_has_long_expired() {
+        let (handle, _exit) =
+            BrokerHandle::start(Fixture::new().broker, Metrics::default()).unwrap();
+        let run = async |user_id, session_expires_at| {
+            let request = Arc::into_inner(connection("User:alice")).unwrap();
+            let request = RequestScope { user_id, session_expires_at, ..request };
             CURRENT_REQUEST.sync_scope(Arc::new(request), || handle.read_local(|_| ())).await
         };
-        let old = 2 * AUTHORIZATION_GRACE_PERIOD;
         let now = Instant::now();
 
-        assert_eq!(run(old, current, Some(now + Duration::from_hours(1))).await, Ok(()));
-        assert_eq!(run(Duration::ZERO, current + 1, Some(now)).await, Ok(()));
-        assert_eq!(run(old, current + 1, None).await, Err(BrokerError::StaleAuthorization));
-        assert_eq!(run(old, current, Some(now)).await, Err(BrokerError::StaleAuthorization));
+        assert_eq!(run(None, Some(now)).await, Ok(()));
+        assert_eq!(
+            run(None, Some(now - 2 * SESSION_GRACE_PERIOD)).await,
+            Err(BrokerError::Revoked)
+        );
+        assert_eq!(run(Some(1), None).await, Err(BrokerError::Revoked));
     }
 
     /// A queue of jobs that record their names.

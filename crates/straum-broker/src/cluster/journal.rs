@@ -27,7 +27,7 @@ use uuid::Uuid;
 use crate::cluster::handshake;
 use crate::cluster::history::{self, CheckError, JournalError, Lookahead};
 use crate::cluster::peer_connections::{ControlMessage, PeerConnections};
-use crate::limits::memory::{PinGuard, PinnedMemory};
+use crate::limits::pool::{ClientKey, Permit, Pool};
 use crate::metadata::nodes::PeerAddress;
 
 const NANOS_PER_MS: u64 = 1_000_000;
@@ -111,7 +111,7 @@ pub(crate) enum StorageEvent {
         /// The result.
         lookup: EntryLookup,
         /// Counts the entry toward the size of the queue until the event is handled.
-        queued: PinGuard,
+        queued: Permit,
     },
     /// A rewrite of segments has ended. `None` if there was nothing to do, or it failed.
     Rewritten(Option<RewrittenSegments>),
@@ -187,7 +187,7 @@ pub struct ClusterJournal {
     /// The entries that are being read, each with the latest repetition of that read, if any.
     entry_reads: BTreeMap<Position, Option<AbortHandle>>,
     /// The entries in the channel of events.
-    queued_entries: PinnedMemory,
+    queued_entries: Arc<Pool>,
     is_rewriting: bool,
     rewrite_at_ns: u64,
     gc_at_ns: u64,
@@ -273,7 +273,7 @@ impl ClusterJournal {
             segment_upload: None,
             entry_upload: None,
             entry_reads: BTreeMap::new(),
-            queued_entries: PinnedMemory::default(),
+            queued_entries: entry_queue(),
             is_rewriting: false,
             rewrite_at_ns: limits.rewrite_pause_ns,
             gc_at_ns: limits.gc_interval_ns,
@@ -669,7 +669,7 @@ impl ClusterJournal {
             return;
         }
 
-        let queue = self.queued_entries.clone();
+        let queue = Arc::clone(&self.queued_entries);
         let read = self.runtime.spawn(async move {
             let lookup = store.journal.read(position, applied).await;
             let AdmittedLookup { lookup, queued } =
@@ -881,19 +881,24 @@ impl ClusterJournal {
 struct AdmittedLookup {
     lookup: EntryLookup,
     /// Counts a found entry toward the size of the queue.
-    queued: PinGuard,
+    queued: Permit,
+}
+
+/// Creates the pool that counts the entries in the channel of events, in bytes.
+fn entry_queue() -> Arc<Pool> {
+    Pool::new("queued_entries", MAX_QUEUED_ENTRY_BYTES, MAX_QUEUED_ENTRY_BYTES)
 }
 
 /// Counts a found entry toward the size of the `queue`. If the queue is full and the replica does
 /// not need this entry next, fails the read instead. The replica then repeats the read.
-fn admit_entry(lookup: EntryLookup, is_next: bool, queue: &PinnedMemory) -> AdmittedLookup {
-    let EntryLookup::Found(entry) = &lookup else {
-        return AdmittedLookup { lookup, queued: queue.track(0) };
-    };
-    if !is_next && queue.bytes() > MAX_QUEUED_ENTRY_BYTES {
-        return AdmittedLookup { lookup: EntryLookup::Unknown, queued: queue.track(0) };
+fn admit_entry(lookup: EntryLookup, is_next: bool, queue: &Arc<Pool>) -> AdmittedLookup {
+    let mut queued = queue.empty_permit(ClientKey::BACKGROUND);
+    let EntryLookup::Found(entry) = &lookup else { return AdmittedLookup { lookup, queued } };
+    if is_next {
+        queued.resize(entry.len());
+    } else if !queued.try_resize(entry.len()) {
+        return AdmittedLookup { lookup: EntryLookup::Unknown, queued };
     }
-    let queued = queue.track(entry.len());
     AdmittedLookup { lookup, queued }
 }
 
@@ -903,14 +908,14 @@ mod tests {
 
     #[test]
     fn only_the_next_entry_is_admitted_to_a_full_queue() {
-        let queued = PinnedMemory::default();
+        let queued = entry_queue();
         let entry = Bytes::from(vec![0; 6 << 20]);
         let admit = |is_next| admit_entry(EntryLookup::Found(entry.clone()), is_next, &queued);
         let events = [false, false, false, false, true].map(admit);
         let is_found = events.each_ref().map(|event| matches!(event.lookup, EntryLookup::Found(_)));
         assert_eq!(is_found, [true, true, true, false, true]);
         drop(events);
-        assert_eq!(queued.bytes(), 0);
+        assert_eq!(queued.usage().held, 0);
     }
 
     /// Brokers with other limits would freeze the state at other positions.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, BytesMut};
 use straum_engine::replica::Peer;
 use straum_protocol::convert::lossless_cast;
+pub use straum_protocol::names::PEER_API_KEY;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
@@ -22,9 +23,6 @@ use crate::cluster::handshake::{
 };
 use crate::cluster::tls;
 use crate::metadata::nodes::PeerAddress;
-
-/// The API key of inter-broker messages. Kafka does not use it.
-pub const PEER_API_KEY: i16 = 0x5354;
 
 /// The version of inter-broker messages. Earlier versions were unauthenticated.
 pub const PEER_API_VERSION: i16 = 2;

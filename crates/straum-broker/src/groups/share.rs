@@ -298,7 +298,7 @@ impl ShareGroup {
             .with_group_epoch(self.epoch)
             .with_assignment_epoch(self.epoch)
             .with_assignor_name(StrBytes::from_static_str("simple"));
-        ShareGroupSnapshot { group, members: members.collect(), memory_bytes: self.memory_bytes() }
+        ShareGroupSnapshot { group, members: members.collect() }
     }
 }
 
@@ -355,14 +355,13 @@ impl Group for ShareGroup {
     }
 }
 
-/// A share group as of one moment. Its description can be many times larger, and is not built on
-/// the broker's thread.
+/// A share group as of one moment. Its description can be many times larger, so its size can be
+/// checked before it is built.
 #[derive(Debug)]
 pub(crate) struct ShareGroupSnapshot {
     /// The description without members.
     group: DescribedGroup,
     members: Vec<MemberSnapshot>,
-    memory_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -373,11 +372,6 @@ struct MemberSnapshot {
 }
 
 impl ShareGroupSnapshot {
-    /// Returns the memory that the snapshot may keep alive, in bytes.
-    pub(crate) fn memory_bytes(&self) -> usize {
-        self.memory_bytes
-    }
-
     /// Returns the memory that [`describe`](Self::describe) allocates, in bytes.
     pub(crate) fn description_bytes(&self, image: &MetadataImage) -> usize {
         let members = self.members.iter().map(|member| {

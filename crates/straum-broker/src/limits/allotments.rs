@@ -19,7 +19,10 @@ const BASELINE_BYTES: usize = 24 * MIB;
 /// Storage has no use for more memory than this, in bytes.
 const MAX_STORAGE_BYTES: usize = 192 * MIB;
 
-/// The allotments of the memory budget, in bytes. Clients can fill each allotment, but not exceed it.
+/// The maximum size of a request, in bytes, as in Kafka (`socket.request.max.bytes`).
+pub const MAX_REQUEST_BYTES: usize = 100 * MIB;
+
+/// The allotments of the memory budget, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryAllotments {
     /// The whole budget.
@@ -29,8 +32,8 @@ pub struct MemoryAllotments {
     /// Durable state: topics, logs, committed offsets, producers and registers.
     pub state_bytes: usize,
     /// Group members, with their subscriptions and assignments.
-    pub(crate) groups_bytes: usize,
-    /// Connections, requests and responses.
+    pub groups_bytes: usize,
+    /// Requests and responses: see [`memory`](super::memory).
     pub clients_bytes: usize,
 }
 
@@ -45,9 +48,16 @@ impl MemoryAllotments {
         Self { total_bytes, storage_bytes, state_bytes, groups_bytes, clients_bytes }
     }
 
-    /// Returns the sum of the allotments, in bytes.
-    pub fn heap_bytes(&self) -> usize {
-        self.total_bytes - BASELINE_BYTES
+    /// Returns the size limit of what must be in memory in one piece, in bytes: a record batch,
+    /// compressed or not, and any request but `Produce`. The limit is a tenth of the budget, and so
+    /// equals Kafka's limit of a whole request at the default budget.
+    pub fn max_batch_bytes(&self) -> usize {
+        (self.total_bytes / 10).min(MAX_REQUEST_BYTES)
+    }
+
+    /// Returns how many connections the budget affords, if an idle one takes `connection_bytes`.
+    pub fn max_connections(&self, connection_bytes: usize) -> usize {
+        self.clients_bytes / 5 * 2 / connection_bytes
     }
 
     /// Returns the segment size of a standalone broker, in bytes. It holds two segments in memory,
@@ -61,14 +71,12 @@ impl MemoryAllotments {
         self.storage_bytes as u64 / 3
     }
 
-    /// Divides three quarters of this process's cgroup limit, or 1 GiB if it has none. The cgroup
-    /// also pays for socket buffers and the page cache. A clustered broker divides only half, because
-    /// no allotment covers its snapshots, or the writes that wait for a stalled upload.
-    pub fn from_cgroup(is_clustered: bool) -> Self {
+    /// Divides half of this process's cgroup limit, or 1 GiB if it has none. The other half is for
+    /// what no allotment covers: connections, work slots, snapshots, socket buffers, the page cache.
+    pub fn from_cgroup() -> Self {
         let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         let limit_bytes = cgroup_limit_bytes(&cgroups, Path::new("/sys/fs/cgroup"));
-        let quarters = if is_clustered { 2 } else { 3 };
-        limit_bytes.map_or_else(Self::default, |bytes| Self::new(bytes / 4 * quarters))
+        limit_bytes.map_or_else(Self::default, |bytes| Self::new(bytes / 2))
     }
 }
 

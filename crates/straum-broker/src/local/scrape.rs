@@ -15,7 +15,8 @@ use super::read_with_timeout;
 use crate::api::server::ServerState;
 use crate::broker::Broker;
 use crate::broker::handle::{BrokerError, run_blocking};
-use crate::limits::memory::MemoryUsage;
+use crate::limits::memory::MemoryPools;
+use crate::limits::pool::PoolUsage;
 use crate::metrics::process::ProcessUsage;
 use crate::metrics::warnings::DROPPED_LINES;
 
@@ -117,12 +118,25 @@ fn render_header(name: &str, help: &str) -> String {
     format!("# HELP {family} {help}.\n# TYPE {family} {kind}\n")
 }
 
-/// The text of the metrics without labels that are measured during a scrape.
+/// The text of the metrics that are measured during a scrape.
 struct Measurements(String);
 
 impl Measurements {
     fn add(&mut self, name: &str, value: impl Display, help: &str) {
         self.add_if_known(name, Some(value), help);
+    }
+
+    fn add_by_pool(
+        &mut self,
+        name: &str,
+        usages: &[PoolUsage],
+        value: impl Fn(&PoolUsage) -> usize,
+        help: &str,
+    ) {
+        self.0 += &render_header(name, help);
+        for usage in usages {
+            writeln!(self.0, "{name}{{pool=\"{}\"}} {}", usage.name, value(usage)).ok();
+        }
     }
 
     fn add_if_known(&mut self, name: &str, value: Option<impl Display>, help: &str) {
@@ -147,6 +161,7 @@ async fn render_head(server: &ServerState) -> Head {
     out.0.extend(coordinator);
     out.add("straum_ready", u8::from(is_ready), "1 if `/readyz` returns 200, and otherwise 0");
     measure_server(server, &mut out);
+    measure_pools(server.broker.pools(), &mut out);
     measure_process(&run_blocking(ProcessUsage::measure).await.unwrap_or_default(), &mut out);
     Head { text: out.0, is_ready }
 }
@@ -210,8 +225,6 @@ fn measure_broker(broker: &Broker) -> Measurements {
 
 fn measure_server(server: &ServerState, out: &mut Measurements) {
     let health = server.broker.health();
-    let budget = &server.limits.memory;
-    let MemoryUsage { used_bytes, waiting_requests, evictions, heap_bytes } = budget.usage();
     out.add(
         "straum_writes_blocked",
         u8::from(health.write_failure().is_some()),
@@ -225,35 +238,57 @@ fn measure_server(server: &ServerState, out: &mut Measurements) {
          file or object",
     );
     out.add(
-        "straum_client_memory_bytes",
-        used_bytes,
-        "Memory reserved for connections, requests and responses, in bytes",
-    );
-    out.add(
-        "straum_client_memory_limit_bytes",
-        budget.capacity_bytes(),
-        "The allotment of `--memory` for connections, requests and responses, in bytes",
-    );
-    out.add(
         "straum_heap_bytes",
-        heap_bytes,
-        "Memory that the broker has allocated, in bytes. Requests wait as it nears `--memory`",
-    );
-    out.add(
-        "straum_requests_waiting_for_memory",
-        waiting_requests,
-        "Requests that wait for memory",
-    );
-    out.add(
-        "straum_memory_evictions_total",
-        evictions,
-        "Connections that were closed because other clients needed their memory",
+        (server.heap_bytes)(),
+        "Memory that the broker has allocated, in bytes",
     );
     out.add(
         "straum_log_lines_dropped_total",
         DROPPED_LINES.load(Ordering::Relaxed),
         "Log lines, including audit events, that were dropped because stderr was not read fast \
          enough",
+    );
+}
+
+fn measure_pools(pools: &MemoryPools, out: &mut Measurements) {
+    let mut usages: Vec<_> = pools.byte_pools().map(|pool| pool.usage()).collect();
+    out.add(
+        "straum_client_memory_bytes",
+        usages.iter().map(|usage| usage.held).sum::<usize>(),
+        "Memory that requests and responses hold in all pools, in bytes",
+    );
+    out.add(
+        "straum_client_memory_limit_bytes",
+        usages.iter().map(|usage| usage.capacity).sum::<usize>(),
+        "The capacity of all pools of memory for requests and responses, in bytes",
+    );
+    out.add(
+        "straum_requests_waiting_for_memory",
+        usages.iter().map(|usage| usage.waiters).sum::<usize>(),
+        "Requests that wait for memory",
+    );
+
+    usages.extend([pools.work_slots.usage(), pools.large_work_slot.usage()]);
+    out.add_by_pool(
+        "straum_pool_capacity",
+        &usages,
+        |usage| usage.capacity,
+        "The amount at which the `pool` is full: slots for `work_slots` and `large_work_slot`, \
+         and otherwise bytes",
+    );
+    out.add_by_pool(
+        "straum_pool_held",
+        &usages,
+        |usage| usage.held,
+        "The amount that clients hold of the `pool`, in the unit of `straum_pool_capacity`. It \
+         can exceed the capacity",
+    );
+    out.add_by_pool(
+        "straum_pool_waiters",
+        &usages,
+        |usage| usage.waiters,
+        "Requests that wait because the `pool` is full, or because their client holds its whole \
+         portion",
     );
 }
 
@@ -321,6 +356,9 @@ mod tests {
     use super::*;
     use crate::broker::handle::BrokerHandle;
     use crate::groups::offsets::OffsetCommit;
+    use crate::limits::allotments::MemoryAllotments;
+    use crate::limits::memory::PoolKind;
+    use crate::limits::pool::ClientKey;
     use crate::local::READ_TIMEOUT;
     use crate::metadata::configs::TopicConfigs;
     use crate::metadata::topics::{ReplicaPlacement, push_upsert_command};
@@ -346,6 +384,23 @@ mod tests {
         broker.write(&batch);
         let (broker, _) = BrokerHandle::start(broker, Metrics::default()).unwrap();
         Arc::new(ServerState::new(broker, Metrics::default(), 1))
+    }
+
+    #[test]
+    fn pools_are_reported_by_name_and_slots_do_not_count_as_memory() {
+        let pools = MemoryPools::new(&MemoryAllotments::default());
+        let _frame = pools.get(PoolKind::Writes).try_acquire(ClientKey(1), 500);
+        let _slot = pools.work_slots.try_acquire(ClientKey(1), 1);
+        let mut out = Measurements(String::new());
+        measure_pools(&pools, &mut out);
+        for expected in [
+            "straum_client_memory_bytes 500",
+            r#"straum_pool_held{pool="writes"} 500"#,
+            r#"straum_pool_held{pool="work_slots"} 1"#,
+            r#"straum_pool_capacity{pool="large_work_slot"} 1"#,
+        ] {
+            assert!(out.0.lines().any(|line| line == expected), "{expected}");
+        }
     }
 
     #[tokio::test]

@@ -7,6 +7,7 @@ use foldhash::quality::RandomState;
 use kafka_protocol::protocol::StrBytes;
 use straum_protocol::acl::ClientIdentity;
 
+use crate::limits::pool::ClientKey;
 use crate::metadata::nodes::Node;
 use crate::metadata::security_protocol::SecurityProtocol;
 
@@ -37,9 +38,9 @@ pub struct Client {
 }
 
 impl Client {
-    /// Returns the name under which the client's memory is accounted.
-    pub(crate) fn account_name(&self) -> String {
-        format!("{}{}", &*self.principal, &*self.host)
+    /// Returns the key under which the client's memory is accounted.
+    pub fn key(&self) -> ClientKey {
+        ClientKey(HASHER.hash_one((&self.principal, &self.host)))
     }
 
     /// Returns a hash of the client's principal, or of its host if it is anonymous.

@@ -4,17 +4,13 @@
 //! roll back. Broker liveness is not part of it. Cloning is cheap, and an update copies only what
 //! changes.
 
-use std::hash::BuildHasher;
 use std::sync::{Arc, OnceLock};
 
-use foldhash::quality::FixedState;
 use rpds::{HashTrieMapSync, RedBlackTreeMapSync};
 use straum_engine::{Command, Engine, RegisterVersion, WriteBatch, split_partition_log};
-use straum_protocol::convert::lossless_cast;
 use straum_protocol::names::MAX_TOPIC_NAME_BYTES;
 use uuid::Uuid;
 
-use crate::limits::memory::{PinGuard, PinnedMemory};
 use crate::metadata::acls::{AclOptions, Acls};
 use crate::metadata::client_quotas::ClientQuotas;
 use crate::metadata::cluster_version::ClusterVersion;
@@ -80,14 +76,6 @@ fn group_overrides_bytes(register: &str, json_len: usize) -> u64 {
     entry_bytes(register) + GROUP_OVERRIDES_BYTES + 4 * json_len as u64
 }
 
-/// The memory of an ACL binding, a credential, a quota, or the dynamic broker configs.
-#[derive(Debug)]
-struct EntryMemory {
-    bytes: usize,
-    /// Accounts for this version's memory once a newer image has replaced it.
-    pin: OnceLock<PinGuard>,
-}
-
 /// The stored overrides of a group.
 #[derive(Clone, Debug)]
 struct GroupOverrides {
@@ -96,8 +84,6 @@ struct GroupOverrides {
     settings: OnceLock<GroupSettings>,
     version: RegisterVersion,
     memory_bytes: u64,
-    /// Accounts for this version's memory once a newer image has replaced it.
-    pin: OnceLock<Arc<PinGuard>>,
 }
 
 impl GroupOverrides {
@@ -107,7 +93,6 @@ impl GroupOverrides {
             settings: OnceLock::new(),
             version,
             memory_bytes: group_overrides_bytes(register, value.len()),
-            pin: OnceLock::new(),
         })
     }
 }
@@ -122,7 +107,6 @@ pub struct MetadataImage {
     total_partitions: u32,
     topics_version: u64,
     memory_bytes: u64,
-    pinned_memory: PinnedMemory,
     broker_configs: Arc<BrokerConfigs>,
     dynamic_configs_version: RegisterVersion,
     static_configs_version: RegisterVersion,
@@ -133,8 +117,6 @@ pub struct MetadataImage {
     users: ScramUsers,
     revocations_version: RegisterVersion,
     client_quotas: ClientQuotas,
-    /// By the hash of each entry's register name.
-    entry_pins: HashTrieMapSync<u64, EntryMemory>,
     shards: Arc<[ShardOwner; SHARD_COUNT]>,
 }
 
@@ -153,7 +135,6 @@ impl MetadataImage {
             total_partitions: 0,
             topics_version: 0,
             memory_bytes: 0,
-            pinned_memory: PinnedMemory::default(),
             broker_configs: Arc::default(),
             dynamic_configs_version: 0,
             static_configs_version: 0,
@@ -164,7 +145,6 @@ impl MetadataImage {
             users: ScramUsers::default(),
             revocations_version: 0,
             client_quotas: ClientQuotas::default(),
-            entry_pins: HashTrieMapSync::default(),
             shards: Arc::new([ShardOwner::default(); SHARD_COUNT]),
         });
         for (register, ..) in engine.registers("") {
@@ -186,12 +166,6 @@ impl MetadataImage {
         let stored = engine.register(register);
         let value = stored.map(|(_, value)| value);
         let unreadable = |error: serde_json::Error| UnreadableRegister::new(register, &error);
-        let has_prefix = |prefix| register.starts_with(prefix);
-        if [ACL_PREFIX, USER_PREFIX, QUOTA_PREFIX].into_iter().any(has_prefix)
-            || register == BROKER_CONFIGS
-        {
-            Arc::make_mut(image).pin_replaced_entry(register, value);
-        }
 
         if let Some(name) = register.strip_prefix(TOPIC_PREFIX) {
             let previous = image.topic(name);
@@ -255,19 +229,6 @@ impl MetadataImage {
         self.memory_bytes -= before.saturating_sub(after) as u64 * entry_bytes(register);
     }
 
-    /// Counts the previous version of an entry as pinned, for as long as an older image has it.
-    fn pin_replaced_entry(&mut self, register: &str, new_value: Option<&[u8]>) {
-        let key = FixedState::default().hash_one(register);
-        if let Some(EntryMemory { bytes, pin }) = self.entry_pins.get(&key) {
-            pin.get_or_init(|| self.pinned_memory.track(*bytes));
-        }
-        self.entry_pins.remove_mut(&key);
-        if let Some(value) = new_value {
-            let bytes = lossless_cast(entry_bytes(register) + value.len() as u64);
-            self.entry_pins.insert_mut(key, EntryMemory { bytes, pin: OnceLock::new() });
-        }
-    }
-
     /// Returns the cluster version.
     pub(crate) fn cluster_version(&self) -> ClusterVersion {
         self.cluster_version
@@ -276,11 +237,6 @@ impl MetadataImage {
     /// Returns the estimated memory of the image, in bytes.
     pub fn memory_bytes(&self) -> u64 {
         self.memory_bytes
-    }
-
-    /// Returns the counter of the memory that older images keep alive.
-    pub fn pinned_memory(&self) -> &PinnedMemory {
-        &self.pinned_memory
     }
 
     /// Estimates by how many bytes a command would grow the image of `engine`.
@@ -310,11 +266,7 @@ impl MetadataImage {
     fn set_topic(&mut self, name: &str, topic: Option<Topic>) {
         if let Some(previous) = self.topics_by_name.get(name).cloned() {
             self.total_partitions -= previous.partition_count();
-            let previous_bytes = decoded_topic_bytes(&previous);
-            self.memory_bytes -= previous_bytes;
-            previous
-                .pin
-                .get_or_init(|| self.pinned_memory.track(lossless_cast(previous_bytes)).into());
+            self.memory_bytes -= decoded_topic_bytes(&previous);
             self.topics_by_id.remove_mut(&previous.id);
             self.topics_by_name.remove_mut(name);
         }
@@ -331,8 +283,6 @@ impl MetadataImage {
     fn set_group_overrides(&mut self, id: &str, overrides: Option<GroupOverrides>) {
         if let Some(old) = self.group_overrides.get(id) {
             self.memory_bytes -= old.memory_bytes;
-            old.pin
-                .get_or_init(|| self.pinned_memory.track(lossless_cast(old.memory_bytes)).into());
         }
         self.group_overrides.remove_mut(id);
         if let Some(overrides) = overrides {
@@ -554,39 +504,6 @@ mod tests {
             (name.to_string(), id.as_u128(), topic.partition_count(), configs.retention_ms())
         };
         image.topics_from("").map(summary).collect()
-    }
-
-    #[test]
-    fn group_configs_of_an_old_image_count_as_pinned_after_a_change_of_the_broker_configs() {
-        let mut engine = Engine::in_memory();
-        let mut image = load(&engine).unwrap();
-        let set = |register, json| WriteBatch::from_iter([set_register(register, json)]);
-        let group = format!("{GROUP_CONFIGS_PREFIX}g");
-        write(&mut engine, &mut image, &set(&group, br#"{"share.auto.offset.reset":"earliest"}"#));
-        let earlier = Arc::clone(&image);
-        write(&mut engine, &mut image, &set(BROKER_CONFIGS, br#"{"log.retention.ms":"5"}"#));
-        let is_pinned = |image: &MetadataImage| image.group_overrides["g"].pin.get().is_some();
-        assert!(is_pinned(&earlier) && !is_pinned(&image));
-    }
-
-    #[test]
-    fn rewritten_register_counts_as_pinned_while_an_old_image_has_it() {
-        let quota = format!(r#"{QUOTA_PREFIX}{{"user":"default","client_id":null}}"#);
-        for (register, json) in [
-            (&*quota, r#"{"producer_byte_rate":1.0}"#),
-            (BROKER_CONFIGS, r#"{"log.retention.ms":"5"}"#),
-        ] {
-            let mut engine = Engine::in_memory();
-            let mut image = load(&engine).unwrap();
-            let set = set_register(register, json.as_bytes()).into();
-            write(&mut engine, &mut image, &set);
-            let earlier = Arc::clone(&image);
-            (0..3).for_each(|_| _ = write(&mut engine, &mut image, &set));
-            let bytes = entry_bytes(register) + json.len() as u64;
-            assert_eq!(image.pinned_memory().bytes() as u64, bytes);
-            drop(earlier);
-            assert_eq!(image.pinned_memory().bytes(), 0);
-        }
     }
 
     #[test]

@@ -25,12 +25,6 @@ const MAX_EXPANDED_SIZE: usize = 4 * MAX_PATTERN_BYTES;
 /// The number of NFA states that one [`Matcher`] may visit. That takes a fraction of a second.
 const MAX_VISITED_STATES: usize = 20_000_000;
 
-/// The memory of a [`Matcher`] and of compiling it, without the syntax tree, in bytes.
-const MATCHER_BYTES: usize = 4 * 1024 * 1024;
-
-/// How many times as large as its pattern a syntax tree can be.
-const SYNTAX_TREE_FACTOR: usize = 256;
-
 /// The reason why a pattern cannot be compiled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PatternError {
@@ -65,11 +59,6 @@ pub(crate) struct Matcher {
 }
 
 impl Matcher {
-    /// Returns the memory to compile and run a pattern, in bytes.
-    pub(crate) fn memory_bytes(text: &str) -> usize {
-        MATCHER_BYTES + SYNTAX_TREE_FACTOR * text.len().min(MAX_PATTERN_BYTES)
-    }
-
     /// Compiles a pattern in the syntax of RE2/J.
     ///
     /// # Errors

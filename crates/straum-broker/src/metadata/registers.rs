@@ -53,7 +53,8 @@ pub(crate) const QUOTA_PREFIX: &str = "quota/";
 /// An empty register that every change of client quotas rewrites.
 pub(crate) const QUOTAS_VERSION: &str = "quotas";
 
-/// An empty register that every deletion of an ACL or a credential rewrites.
+/// An empty register that every deletion of an ACL or a credential rewrites, as does the creation
+/// of an ACL that can end a permission.
 pub(crate) const REVOCATIONS: &str = "revocations";
 
 /// The prefix of broker registrations. Each rewrite is a heartbeat.

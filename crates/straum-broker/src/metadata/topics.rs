@@ -3,14 +3,13 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use straum_engine::{Command, RegisterVersion, StoredTopic, WriteBatch, partition_log};
 use straum_protocol::names::MAX_TOPIC_NAME_BYTES;
 use uuid::Uuid;
 
-use crate::limits::memory::PinGuard;
 use crate::metadata::configs::{BrokerConfigs, ConfigMap, TopicConfigs};
 use crate::metadata::registers::{TOPIC_PREFIX, to_json};
 use crate::metrics::TopicTraffic;
@@ -46,8 +45,6 @@ pub struct Topic {
     /// This process's counters, which are the same in all versions of the topic. They are not part
     /// of the state, and are kept here so that they need no lookup and are deleted with the topic.
     pub traffic: Arc<TopicTraffic>,
-    /// Accounts for this version's memory once a newer image has replaced it.
-    pub(super) pin: OnceLock<Arc<PinGuard>>,
 }
 
 /// The replicas that clients have asked for. Records are stored once and every broker serves every
@@ -149,7 +146,6 @@ impl Topic {
             replicas,
             logs,
             traffic,
-            pin: OnceLock::new(),
         })
     }
 
@@ -163,7 +159,6 @@ impl Topic {
             replicas: Arc::new(replicas),
             logs: Arc::default(),
             traffic: Arc::default(),
-            pin: OnceLock::new(),
         }
     }
 

@@ -131,6 +131,7 @@ pub(super) struct ConnectionInstruments {
     pub(super) received_bytes: Counter,
     pub(super) sent_bytes: Counter,
     pub(super) open: Gauge,
+    pub(super) evicted: Counter,
     pub(super) rejected: Family<[(&'static str, &'static str); 1], Counter>,
 }
 
@@ -149,6 +150,12 @@ impl ConnectionInstruments {
             self.sent_bytes.clone(),
         );
         registry.register("connections", "Open client connections", self.open.clone());
+        registry.register(
+            "memory_evictions",
+            "Connections that were closed because their slow transfer held memory for which other \
+             requests waited",
+            self.evicted.clone(),
+        );
         registry.register(
             "rejected_connections",
             "Connections closed because of a limit, by `reason`: `max.connections`, \

@@ -17,7 +17,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use crate::api::call::{CloseConnection, FramePart, WRITE_CHUNK_BYTES};
 use crate::api::server::ServerState;
 use crate::broker::handle::{BrokerError, run_blocking};
-use crate::limits::memory::{Account, READ_THREAD_BYTES, Reservation};
+use crate::limits::memory::{Account, Charge, READ_THREAD_BYTES};
 
 /// The size of one read-ahead on another thread, in bytes. For smaller reads, waking the thread
 /// costs more than it saves.
@@ -33,7 +33,7 @@ pub(crate) struct ResponseFrameReader<'a> {
     /// Whether prefetching has been requested for all remaining batches.
     is_prefetch_requested: bool,
     /// The memory for the two buffers of a read-ahead.
-    read_ahead_memory: Option<Reservation>,
+    read_ahead_memory: Option<Charge>,
     /// The read-ahead of the [next batches](Self::next_batches).
     read_ahead_task: Option<JoinHandle<ReadAhead>>,
 }
@@ -52,7 +52,7 @@ impl<'a> ResponseFrameReader<'a> {
         account: &'a Arc<Account>,
     ) -> Self {
         let is_large = total_bytes(frame.iter().filter_map(on_disk_batch)) > 2 * READ_AHEAD_BYTES;
-        let reserve = || account.try_reserve_spare(2 * READ_AHEAD_BYTES);
+        let reserve = || account.try_charge_spare(2 * READ_AHEAD_BYTES);
         Self {
             server,
             account,
@@ -152,7 +152,7 @@ impl<'a> ResponseFrameReader<'a> {
         if let Ok(false) = read {
             let remaining = self.take_batches_to_prefetch();
             let mut buffer = mem::take(&mut self.buffer);
-            let memory = self.account.try_reserve_spare(READ_THREAD_BYTES);
+            let memory = self.account.try_charge_spare(READ_THREAD_BYTES);
             let blocking_read = move || {
                 let to_prefetch = batches.iter().cloned().chain(remaining).collect();
                 if let Some(prefetch) = StoredPayload::prefetch(to_prefetch)

@@ -185,6 +185,12 @@ fn spawn_connection(
             Ok(Err(ConnectionError::CloseConnection(CloseConnection(error)))) => {
                 tracing::warn!(%peer, %error, "closing connection");
             }
+            Ok(Err(ConnectionError::SlowTransfer)) => {
+                tracing::warn!(
+                    %peer,
+                    "closing connection: its client is slow, and other requests need its memory"
+                );
+            }
             Err(Aborted) => {
                 server.metrics.record_rejected_connection("displaced");
                 tracing::warn!(

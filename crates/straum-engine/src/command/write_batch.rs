@@ -190,8 +190,11 @@ impl WriteBatch {
         self.payloads.len() == self.len
     }
 
-    /// Fails if a command or a condition violates a limit.
-    pub(crate) fn validate(&self) -> Result<(), Rejection> {
+    /// Checks the limits of the write batch, in constant time.
+    ///
+    /// # Errors
+    /// Returns the first violation of a limit by a command or a condition.
+    pub fn validate(&self) -> Result<(), Rejection> {
         self.rejection.clone().map_or(Ok(()), Err)
     }
 

@@ -471,16 +471,6 @@ impl<F: FileSystem> Engine<F> {
         entries.map(|(id, transaction)| (&**id, TransactionState::from_transaction(transaction)))
     }
 
-    /// Continues [`transactions`](Self::transactions) after an id, or starts it for `None`.
-    pub fn transactions_after<'a>(
-        &'a self,
-        after: Option<&'a str>,
-    ) -> impl Iterator<Item = (&'a str, TransactionState)> {
-        let entries = self.state.transactions.iter_from(after.unwrap_or_default().into());
-        let entries = entries.skip_while(move |(id, _)| Some(&***id) == after);
-        entries.map(|(id, transaction)| (&**id, TransactionState::from_transaction(transaction)))
-    }
-
     /// Returns the names of the logs in the open transaction of a transactional id.
     pub fn transaction_logs(&self, transactional_id: &str) -> BTreeSet<&str> {
         let Some(open) = self.state.transaction(transactional_id) else { return BTreeSet::new() };

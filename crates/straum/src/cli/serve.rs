@@ -16,12 +16,11 @@ use straum_broker::broker::handle::{BrokerExitReceiver, BrokerHandle};
 use straum_broker::broker::{Broker, BrokerOptions, FatalError};
 use straum_broker::cluster::journal::ClusterJournal;
 use straum_broker::limits::allotments::MemoryAllotments;
-use straum_broker::limits::memory::{
-    CONNECTION_BYTES, HEAP_CHECK_INTERVAL, MemoryBudget, READ_THREAD_BYTES, TLS_CONNECTION_BYTES,
-};
+use straum_broker::limits::memory::{CONNECTION_BYTES, READ_THREAD_BYTES, TLS_CONNECTION_BYTES};
 use straum_broker::local::LocalBroker;
 use straum_broker::logging::LogFilter;
 use straum_broker::metadata::acls::AclOptions;
+use straum_broker::metadata::batch_limit;
 use straum_broker::metadata::cluster_version::SupportedVersions;
 use straum_broker::metadata::config_defs::CLEANER_ENABLE;
 use straum_broker::metadata::configs::{BrokerConfigs, IgnoredOption, alter_command};
@@ -65,12 +64,6 @@ const CONSOLE_PORT: u16 = 8_092;
 /// The number of blocking threads beyond those that requests can pay for from the memory budget.
 /// The object storage client and background maintenance need their own.
 const SPARE_BLOCKING_THREADS: usize = 64;
-
-/// The runtime for large requests gets one worker thread for this many cores.
-const CORES_PER_LARGE_REQUEST_THREAD: usize = 4;
-
-/// The least number of worker threads for large requests.
-const MIN_LARGE_REQUEST_THREADS: usize = 2;
 
 /// The pause between attempts to reach PostgreSQL at startup.
 const DATABASE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -128,12 +121,6 @@ fn start_and_serve(
         .max_blocking_threads(memory.clients_bytes / READ_THREAD_BYTES + SPARE_BLOCKING_THREADS)
         .build()?;
     let stop = runtime.block_on(async { StopSignal::exit_during_startup() })?;
-    let large_requests = tokio::runtime::Builder::new_multi_thread()
-        .enable_time()
-        .thread_name("large-requests")
-        .worker_threads(large_request_threads())
-        .max_blocking_threads(memory.clients_bytes / READ_THREAD_BYTES)
-        .build()?;
 
     let metrics = Metrics::default();
     let tls = listeners::load_certificate(settings, &metrics)?;
@@ -156,12 +143,12 @@ fn start_and_serve(
         None => open_standalone(settings, &listeners)?,
     };
     let (broker, stopped) = BrokerHandle::start(broker, metrics.clone())?;
+    batch_limit::check_image(&broker.image(), broker.memory());
 
     let mut server = ServerState::new(broker, metrics, max_connections);
-    limit_heap(settings, memory, &server, heap_bytes)?;
+    server.heap_bytes = heap_bytes;
     server.log_filter = log_filter;
     server.has_partition_metrics = settings.partition_metrics;
-    server.large_requests = Some(large_requests.handle().clone());
     if settings.oauth_keys.is_some() {
         server.auth.oauth = Some(OauthValidator::new(ExpectedClaims {
             issuer: settings.oauth_issuer.clone(),
@@ -174,7 +161,7 @@ fn start_and_serve(
     // The remaining tasks serve clients that are not reading their responses. Let their threads die
     // with the process: glibc 2.36 can crash when an exiting thread is detached (sourceware bug
     // 19951).
-    std::mem::forget((runtime, large_requests));
+    std::mem::forget(runtime);
     result.map_err(|error| match error {
         ServeError::Fatal(error) if error.is_data_loss() => {
             ServeError::CorruptStorage { location, source: error.into() }
@@ -186,33 +173,6 @@ fn start_and_serve(
     })
 }
 
-fn large_request_threads() -> usize {
-    let cores = thread::available_parallelism().map_or(1, usize::from);
-    (cores / CORES_PER_LARGE_REQUEST_THREAD).max(MIN_LARGE_REQUEST_THREADS)
-}
-
-/// Makes the server shed load while the heap exceeds its limit.
-fn limit_heap(
-    settings: &Settings,
-    memory: MemoryAllotments,
-    server: &ServerState,
-    heap_bytes: fn() -> usize,
-) -> io::Result<()> {
-    // The store `memory:` keeps all records on the heap, so shedding load could not shrink it.
-    let max_heap_bytes =
-        if settings.uses_memory_store() { usize::MAX } else { memory.heap_bytes() };
-    server.limits.memory.limit_heap(heap_bytes, max_heap_bytes);
-    let budget = Arc::clone(&server.limits.memory);
-    // This needs a thread: the requests that fill the heap could keep a task from running.
-    thread::Builder::new().name("shed-load".into()).spawn(move || {
-        loop {
-            thread::sleep(HEAP_CHECK_INTERVAL);
-            budget.shed_load();
-        }
-    })?;
-    Ok(())
-}
-
 /// Logs the memory budget, and returns how many of the requested connections fit within it.
 fn fit_connections_to_memory(
     requested: u32,
@@ -221,9 +181,14 @@ fn fit_connections_to_memory(
 ) -> u32 {
     let has_tls = listeners.iter().any(|bound| bound.listener.tls.is_some());
     let connection_bytes = if has_tls { TLS_CONNECTION_BYTES } else { CONNECTION_BYTES };
-    let available = MemoryBudget::max_connections(memory.clients_bytes, connection_bytes);
+    let available = memory.max_connections(connection_bytes);
     let max_connections = u32::try_from(available).unwrap_or(u32::MAX).min(requested);
-    info!(budget_mib = memory.total_bytes / MIB, max_connections, "memory budget");
+    info!(
+        budget_mib = memory.total_bytes / MIB,
+        max_connections,
+        max_batch_bytes = memory.max_batch_bytes(),
+        "memory budget"
+    );
     max_connections
 }
 

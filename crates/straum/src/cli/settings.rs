@@ -91,9 +91,9 @@ pub struct Settings {
 
     /// Memory budget of the process, such as 256MB or 4GiB. At least 128MB.
     ///
-    /// Defaults to three quarters of the cgroup's memory limit (half with --store), or to 1GiB
-    /// without one. The limits on request size, connections, groups and partitions follow from it.
-    /// Give all brokers of a cluster the same budget.
+    /// Defaults to half of the cgroup's memory limit, or to 1GiB without one. The limits on batch
+    /// size, connections, groups and partitions follow from it. Give all brokers of a cluster the
+    /// same budget.
     #[arg(long, value_name = "SIZE", value_parser = parse_memory)]
     memory: Option<usize>,
 
@@ -394,10 +394,7 @@ impl Settings {
     }
 
     pub(super) fn memory(&self) -> MemoryAllotments {
-        self.memory.map_or_else(
-            || MemoryAllotments::from_cgroup(self.store.is_some()),
-            MemoryAllotments::new,
-        )
+        self.memory.map_or_else(MemoryAllotments::from_cgroup, MemoryAllotments::new)
     }
 
     pub(super) fn uses_memory_store(&self) -> bool {

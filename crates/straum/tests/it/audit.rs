@@ -105,8 +105,8 @@ async fn denials_are_rate_limited_and_listings_are_not_denials() {
     assert!(client.try_call(&unacknowledged, 9).await.is_none());
     let mut expected = vec!["Fetch Topic:t TOPIC_AUTHORIZATION_FAILED requires Read"; 5];
     expected.extend([
-        "DeleteTopics Topic:t TOPIC_AUTHORIZATION_FAILED requires Describe",
         "DeleteTopics Topic:t TOPIC_AUTHORIZATION_FAILED requires Delete",
+        "DeleteTopics Topic:t TOPIC_AUTHORIZATION_FAILED requires Describe",
         "OffsetCommit Group:g GROUP_AUTHORIZATION_FAILED requires Read",
         "Produce Topic:t TOPIC_AUTHORIZATION_FAILED requires Write",
         "15 suppressed",

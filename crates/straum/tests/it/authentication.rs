@@ -433,7 +433,7 @@ async fn queued_requests_of_deleted_user_are_dropped() {
     assert_eq!(topics.await.unwrap(), 0);
 }
 
-/// Large changes wait for their turn, and are then planned from a newer image.
+/// Changes that conflict are planned again, from a newer image.
 #[tokio::test]
 async fn deleted_user_cannot_recreate_itself_with_a_waiting_request() {
     let server = server_with_super_user("User:alice", true);

@@ -1,34 +1,45 @@
 //! Tests of authorization with ACLs.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::mem;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
 use kafka_protocol::messages::consumer_group_heartbeat_response::Assignment;
 use kafka_protocol::messages::delete_records_request::{
     DeleteRecordsPartition, DeleteRecordsTopic,
 };
 use kafka_protocol::messages::delete_topics_request::DeleteTopicState;
+use kafka_protocol::messages::describe_producers_request::TopicRequest;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::{
-    AddOffsetsToTxnRequest, ConsumerGroupHeartbeatRequest, CreateAclsRequest, DeleteAclsRequest,
-    DeleteRecordsRequest, DeleteTopicsRequest, DescribeAclsRequest, DescribeLogDirsRequest,
-    EndTxnRequest, HeartbeatRequest, InitProducerIdRequest, MetadataRequest, TransactionalId,
+    AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, ConsumerGroupHeartbeatRequest,
+    CreateAclsRequest, DeleteAclsRequest, DeleteGroupsRequest, DeleteRecordsRequest,
+    DeleteTopicsRequest, DescribeAclsRequest, DescribeGroupsRequest, DescribeLogDirsRequest,
+    DescribeProducersRequest, DescribeTransactionsRequest, InitProducerIdRequest, MetadataRequest,
+    TransactionalId,
 };
+use kafka_protocol::protocol::Request;
 use straum_broker::api::APIS;
 use straum_broker::api::server::ServerState;
 use straum_broker::metadata::registers::{ACL_PREFIX, delete_register};
 use straum_engine::WriteBatch;
 use straum_protocol::acl::{Operation, Permission, ResourceType};
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use crate::api_versions::send_all_apis;
 use crate::common::{
-    ADMIN, ALICE, AclResource, Client, EVE, Fetched, NON_IDEMPOTENT, acl, any_acl, batch,
-    encode_frame, enforce_acls, fetch_request, group_id, in_memory_server, list_offsets_request,
-    partition_log_name, server_with_super_user, str_bytes, topic_name, topic_resource,
+    ADMIN, ALICE, AclResource, Client, EVE, Fetched, NON_IDEMPOTENT, ProducerIdAndEpoch,
+    TxnProducer, acl, any_acl, batch, consumer_heartbeat_request, delete_topic_request,
+    end_txn_request, enforce_acls, fetch_request, group_id, in_memory_server,
+    init_producer_id_request, join_group_request, list_offsets_request, offset_commit_request,
+    offset_fetch_request, partition_log_name, produce_request, server_with_super_user, str_bytes,
+    topic_name, topic_resource, txn_offset_commit_request,
 };
 
 /// Starts a broker that enforces ACLs, with the admin as its super user.
@@ -349,42 +360,102 @@ async fn block_broker_thread(server: &ServerState, batch: WriteBatch) -> mpsc::S
     release
 }
 
-async fn deletion_of_first_acl(server: &ServerState) -> WriteBatch {
-    let binding = server
-        .broker
-        .read(|broker| broker.engine().registers(ACL_PREFIX).next().unwrap().0.to_owned());
-    delete_register(&binding.await.unwrap()).into()
+async fn deletion_of_acls(server: &ServerState) -> WriteBatch {
+    let deletion = server.broker.read(|broker| {
+        let mut batch = WriteBatch::default();
+        batch.extend(broker.engine().registers(ACL_PREFIX).map(|(name, ..)| delete_register(name)));
+        batch
+    });
+    deletion.await.unwrap()
+}
+
+/// `Produce` is the only request that is authorized before its job.
+#[tokio::test]
+async fn produce_that_has_waited_long_for_the_broker_thread_fails_if_acls_have_changed() {
+    for (wait_seconds, revokes, is_appended) in
+        [(1, true, true), (26, false, true), (26, true, false)]
+    {
+        let server = server_with_acls();
+        let mut admin = Client::authenticated_as(&server, ADMIN);
+        let mut eve = Client::authenticated_as(&server, EVE);
+        admin.create_topic("t", 1, &[]).await;
+        admin.allow(EVE, Operation::Write, topic_resource("t")).await;
+        // Only a thread that has entered the runtime sees the runtime's clock advance.
+        let runtime = Handle::current();
+        server.broker.read_local(move |_| mem::forget(runtime.enter())).await.unwrap();
+        let change = if revokes { deletion_of_acls(&server).await } else { WriteBatch::default() };
+        let blocker = block_broker_thread(&server, change).await;
+        let request = produce_request("t", vec![(0, batch(NON_IDEMPOTENT, &[(1, None, "v")]))]);
+
+        let (response, ()) = tokio::join!(eve.try_call(&request, 9), async {
+            tokio::time::pause();
+            sleep(Duration::from_secs(wait_seconds)).await;
+            tokio::time::resume();
+            drop(blocker);
+        });
+
+        assert_eq!(response.is_some(), is_appended);
+        assert_eq!(admin.fetch("t", 0).await.high_watermark, i64::from(is_appended));
+    }
+}
+
+/// Asserts that a request is denied if all ACLs are deleted while it waits for the broker's thread.
+async fn assert_denied_after_wait<Q: Request<Response: Debug>>(request: Q, version: i16) {
+    let server = server_with_acls();
+    let mut admin = Client::authenticated_as(&server, ADMIN);
+    let mut eve = Client::authenticated_as(&server, EVE);
+    admin.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
+    admin.commit_offset("g", 0).await;
+    TxnProducer::new(&mut admin, "x", 1).await;
+    for resource_type in [ResourceType::Topic, ResourceType::Group, ResourceType::TransactionalId] {
+        admin.allow(EVE, Operation::All, AclResource::literal(resource_type, "*")).await;
+    }
+    let blocker = block_broker_thread(&server, deletion_of_acls(&server).await).await;
+
+    let (response, ()) = tokio::join!(eve.call(&request, version), async {
+        sleep(Duration::from_millis(20)).await; // A slower request only weakens the test.
+        drop(blocker);
+    });
+
+    let denials = [
+        ResponseError::TopicAuthorizationFailed,
+        ResponseError::GroupAuthorizationFailed,
+        ResponseError::TransactionalIdAuthorizationFailed,
+    ];
+    let codes = error_codes(&format!("{response:?}"));
+    assert!(denials.iter().any(|denial| codes.contains(&denial.code())), "{response:?}");
 }
 
 #[tokio::test]
-async fn request_that_waits_for_the_broker_thread_keeps_no_image_alive() {
-    let server = server_with_acls();
-    let client = || Client::authenticated_as(&server, ADMIN);
-    client().produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
+async fn requests_that_have_waited_for_the_broker_thread_are_authorized_there() {
     let id = || TransactionalId(str_bytes("x"));
-    let group = || group_id("g");
-    let init = InitProducerIdRequest::default().with_transactional_id(Some(id()));
-    let add = AddOffsetsToTxnRequest::default().with_transactional_id(id());
-    let frames = [
-        encode_frame(&fetch_request("t", &[0], 0), 12, 1),
-        encode_frame(&init.with_transaction_timeout_ms(1_000), 4, 1),
-        encode_frame(&add.with_group_id(group()), 3, 1),
-        encode_frame(&EndTxnRequest::default().with_transactional_id(id()), 3, 1),
-        encode_frame(&HeartbeatRequest::default().with_group_id(group()), 4, 1),
-    ];
-    for (index, frame) in frames.iter().enumerate() {
-        let mut client = client();
-        let blocker = block_broker_thread(&server, WriteBatch::default()).await;
-        let holders = || Arc::strong_count(&server.broker.image());
-        let before = holders();
+    let groups = || vec![group_id("g")];
+    let producer = ProducerIdAndEpoch { id: 0, epoch: 0 };
+    let added = AddPartitionsToTxnTopic::default().with_name(topic_name("t"));
+    let add_partitions = AddPartitionsToTxnRequest::default()
+        .with_v3_and_below_transactional_id(id())
+        .with_v3_and_below_topics(vec![added.with_partitions(vec![0])]);
+    let add_offsets = AddOffsetsToTxnRequest::default().with_transactional_id(id());
+    let described = TopicRequest::default().with_name(topic_name("t"));
+    let described = vec![described.with_partition_indexes(vec![0])];
+    let describe_transactions = DescribeTransactionsRequest::default();
 
-        client.send(frame).await;
-        sleep(Duration::from_millis(50)).await; // A slower request only weakens the test.
-
-        assert!(holders() <= before, "request {index}");
-        drop(blocker);
-        assert!(client.receive().await.is_some());
-    }
+    assert_denied_after_wait(list_offsets_request("t", &[0], -1), 7).await;
+    assert_denied_after_wait(list_offsets_request("t", &[0], 1), 7).await;
+    assert_denied_after_wait(DescribeProducersRequest::default().with_topics(described), 0).await;
+    assert_denied_after_wait(delete_topic_request("t"), 5).await;
+    assert_denied_after_wait(offset_commit_request("g", 1), 8).await;
+    assert_denied_after_wait(offset_fetch_request(), 7).await;
+    assert_denied_after_wait(join_group_request("g"), 5).await;
+    assert_denied_after_wait(consumer_heartbeat_request("g", "m", 0), 1).await;
+    assert_denied_after_wait(DescribeGroupsRequest::default().with_groups(groups()), 5).await;
+    assert_denied_after_wait(DeleteGroupsRequest::default().with_groups_names(groups()), 2).await;
+    assert_denied_after_wait(init_producer_id_request("x"), 4).await;
+    assert_denied_after_wait(add_partitions, 3).await;
+    assert_denied_after_wait(add_offsets.with_group_id(group_id("g")), 3).await;
+    assert_denied_after_wait(txn_offset_commit_request("x", producer, "g", "t", 1), 3).await;
+    assert_denied_after_wait(end_txn_request("x", producer, true), 3).await;
+    assert_denied_after_wait(describe_transactions.with_transactional_ids(vec![id()]), 0).await;
 }
 
 #[tokio::test]
@@ -394,7 +465,7 @@ async fn fetch_that_has_waited_for_the_broker_thread_is_authorized_again() {
     let mut eve = Client::authenticated_as(&server, EVE);
     admin.produce("t", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
     admin.allow(EVE, Operation::Read, topic_resource("t")).await;
-    let blocker = block_broker_thread(&server, deletion_of_first_acl(&server).await).await;
+    let blocker = block_broker_thread(&server, deletion_of_acls(&server).await).await;
 
     let (Fetched { error_code, .. }, ()) = tokio::join!(eve.fetch("t", 0), async {
         sleep(Duration::from_millis(50)).await; // A slower request only weakens the test.
@@ -412,7 +483,7 @@ async fn log_dirs_are_not_described_in_part_when_the_permission_ends() {
     admin.create_topic("t", 1, &[]).await;
     let cluster = AclResource::literal(ResourceType::Cluster, "kafka-cluster");
     admin.allow(EVE, Operation::Describe, cluster).await;
-    let revocation = deletion_of_first_acl(&server).await;
+    let revocation = deletion_of_acls(&server).await;
     let request = DescribeLogDirsRequest::default().with_topics(None);
     let pause = Duration::from_millis(50); // A slower request only weakens the test.
     let barrier_blocker = block_broker_thread(&server, WriteBatch::default()).await;

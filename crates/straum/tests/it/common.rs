@@ -7,11 +7,13 @@
 mod batches;
 mod brokers;
 mod client;
+mod pools;
 mod requests;
 
 pub(crate) use batches::*;
 pub(crate) use brokers::*;
 pub(crate) use client::*;
+pub(crate) use pools::*;
 pub(crate) use requests::*;
 
 /// Decodes a hex string.

@@ -12,6 +12,7 @@ use kafka_protocol::messages::ConsumerGroupHeartbeatRequest;
 use serde_json::{Value, json};
 use straum_broker::api::server::ServerState;
 use straum_broker::broker::activity::SAMPLE_INTERVAL_MS;
+use straum_broker::limits::memory::PoolKind;
 use straum_broker::local::LocalBroker;
 use straum_broker::metadata::security_protocol::SecurityProtocol::{
     self, Plaintext, SaslPlaintext, SaslSsl,
@@ -31,8 +32,8 @@ use tokio::time::{Instant, timeout};
 use crate::authentication::create_alice;
 use crate::common::{
     ADMIN, ALICE, BatchTimes, Client, NON_IDEMPOTENT, TxnProducer, alter_credentials_request,
-    batch, batch_from_body, consumer_heartbeat_request, group_id, in_memory_server,
-    offset_commit_request, server_with_super_user, str_bytes, topic_resource,
+    batch, batch_from_body, consumer_heartbeat_request, fill_pool, group_id, in_memory_server,
+    offset_commit_request, pool_waiters, server_with_super_user, str_bytes, topic_resource,
 };
 use crate::memory_budget::wait_until;
 use crate::tls::CertificateAuthority;
@@ -578,16 +579,15 @@ async fn lag_of_open_transaction_or_of_markers_is_not_a_stuck_consumer() {
 #[tokio::test]
 async fn canceled_query_does_not_keep_waiting_for_memory() {
     let server = in_memory_server();
+    Client::new(&server).create_topic("t", 100, &[]).await;
     let tab = BrowserTab::open(&server).await;
-    let budget = &server.limits.memory;
-    let held = ["a", "b"].map(|client| budget.open_account(client.into(), 1).empty_reservation());
-    for memory in &held {
-        memory.resize(budget.capacity_bytes());
-    }
+    let kinds = [PoolKind::Requests, PoolKind::Elements, PoolKind::Responses];
+    let _hogs = kinds.map(|kind| fill_pool(&server, kind));
+    let has_waiters = || kinds.into_iter().any(|kind| pool_waiters(&server, kind) > 0);
     let query = json!({ "topic": "t" });
     tokio::select! {
         response = tab.try_call("topic", &query) => panic!("{response:?}"),
-        () = wait_until(|| budget.has_waiters()) => {}
+        () = wait_until(has_waiters) => {}
     }
-    wait_until(|| !budget.has_waiters()).await;
+    wait_until(|| !has_waiters()).await;
 }

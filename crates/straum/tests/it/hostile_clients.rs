@@ -197,6 +197,7 @@ fn record_validation_does_not_block_other_clients() {
         let server = in_memory_server();
         let mut bad = Client::new(&server);
         bad.create_topic("t", 1, &[("cleanup.policy", "compact")]).await;
+        bad.create_topic("other", 1, &[]).await;
         let EncodedRecords { times, body: record } = encode_records(&[(1, Some(""), "")]);
         let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
         let count = 1_000_000;
@@ -208,7 +209,8 @@ fn record_validation_does_not_block_other_clients() {
         tokio::task::spawn_blocking(move || released.recv());
         bad.send(&encode_frame(&bombs, 9, 1)).await;
         sleep(Duration::from_millis(50)).await;
-        Client::new(&server).produce("other", batch(NON_IDEMPOTENT, &[(1, None, "v")])).await;
+        let record = batch(NON_IDEMPOTENT, &[(1, None, "v")]);
+        assert_eq!(Client::new(&server).produce_to_existing("other", record).await.error_code, 0);
         let is_waiting = timeout(Duration::ZERO, bad.receive()).await.is_err();
         assert!(is_waiting, "the other client had to wait for the decompression");
     });

@@ -24,9 +24,9 @@ use straum_protocol::acl::{
 };
 
 use crate::common::{
-    Client, ConfigResource, OnDiskBroker, ProducerFields, TxnProducer, batch, create_topic_request,
-    fetch_request, in_memory_server, init_producer_id_request, is_error, join_group_request,
-    partition_log_name, start_server,
+    ADMIN, Client, ConfigResource, OnDiskBroker, ProducerFields, TxnProducer, acl, batch,
+    create_topic_request, fetch_request, in_memory_server, init_producer_id_request, is_error,
+    join_group_request, partition_log_name, start_server, super_user, topic_resource,
 };
 use crate::compaction::{COMPACTED, advance_and_compact};
 use crate::simulated::Simulation;
@@ -302,6 +302,18 @@ async fn each_transaction_has_a_limit_on_its_size() {
         assert_eq!(stage(&names[150..]).await, Err(WriteError::TransactionTooLarge));
         assert_eq!(stage(&names[..50]).await, Ok(()));
     }
+}
+
+#[tokio::test]
+async fn operator_can_deny_the_user_who_has_filled_the_state() {
+    let mut engine = Engine::in_memory();
+    engine.write(&new_producers("k", 0..5_000)).unwrap();
+    let options = BrokerOptions { acl_options: super_user(ADMIN), ..options_with_limit() };
+    let server = start_server(engine, options).0;
+    assert_eq!(propose_commands(&server, [commit_command("g")]).await, Err(WriteError::StateFull));
+
+    let deny = acl(Permission::Deny, "User:mallory", Operation::Write, topic_resource("t"));
+    Client::authenticated_as(&server, ADMIN).create_acls(vec![deny]).await;
 }
 
 #[tokio::test]

@@ -14,15 +14,16 @@ use kafka_protocol::messages::{
 };
 use straum_broker::api::server::ServerState;
 use straum_broker::background::transactions::build_timeout_aborts;
+use straum_broker::limits::memory::PoolKind;
 use straum_engine::{Now, Outcome};
 use straum_test_scale::scaled;
 
 use crate::common::{
     CONTROL, Client, EncodedRecords, EndOffsets, NON_IDEMPOTENT, OnDiskBroker, ProducerFields,
     ProducerIdAndEpoch, READ_UNCOMMITTED, TRANSACTIONAL, TxnProducer, api_versions_request, batch,
-    batch_from_body, encode_frame, encode_records, fetch_request, in_memory_server, is_error,
-    iter_batches, list_offsets_request, offset_fetch_request, open_broker, produce_request,
-    str_bytes, topic_name,
+    batch_from_body, encode_frame, encode_records, fetch_request, fill_pool, in_memory_server,
+    is_error, iter_batches, list_offsets_request, offset_fetch_request, open_broker, pool_waiters,
+    produce_request, str_bytes, topic_name,
 };
 use crate::compaction::{COMPACTED, advance_and_compact};
 use crate::directories::SmallDisk;
@@ -106,9 +107,9 @@ async fn only_transactional_producers_have_a_coordinator_epoch() {
 #[tokio::test]
 async fn long_transactional_id_is_not_written_for_many_or_repeated_partitions() {
     let mut client = Client::new(&in_memory_server());
-    client.create_topic("t", 100, &[]).await;
+    client.create_topic("t", 200, &[]).await;
     let producer = TxnProducer::new(&mut client, "a".repeat(30_000).leak(), 1).await;
-    for (partitions, expected) in [(vec![0; 200], 0), ((0..100).collect(), PolicyViolation.code())]
+    for (partitions, expected) in [(vec![0; 200], 0), ((0..200).collect(), PolicyViolation.code())]
     {
         assert_eq!(producer.add_partitions(&mut client, "t", partitions).await, expected);
     }
@@ -289,11 +290,11 @@ async fn requests_that_have_waited_since_an_earlier_transaction_do_not_join_the_
     new.create_topic("t", 1, &[]).await;
     let mut producer = TxnProducer::new(&mut new, "a", 1).await;
     assert_eq!(producer.add_partition(&mut new, "t").await, 0);
-    let hog = server.limits.memory.open_account("hog".into(), 1).empty_reservation();
-    hog.resize(server.limits.memory.capacity_bytes() - 500_000);
+    let hog = fill_pool(&server, PoolKind::Writes);
     let record = format!("late:{}", "x".repeat(500_000));
     old.send(&encode_frame(&producer.produce_request("t", &record), 10, 1)).await;
-    wait_until(|| server.limits.memory.has_waiters()).await; // Its backlog counts from here.
+    // Its backlog counts from here.
+    wait_until(|| pool_waiters(&server, PoolKind::Writes) > 0).await;
     let mut coordinator = Client::new(&server);
     let other = produce_request("other", vec![(0, batch(NON_IDEMPOTENT, &[(1, None, &record)]))]);
     coordinator.send(&encode_frame(&other, 10, 1)).await;

@@ -17,6 +17,7 @@ use futures_util::future::join_all;
 use kafka_protocol::messages::ApiKey;
 use straum_broker::api::APIS;
 use straum_broker::api::server::ServerState;
+use straum_broker::limits::allotments::MemoryAllotments;
 use tokio::time::timeout;
 
 use self::fixture::{Fixture, Scale};
@@ -26,7 +27,8 @@ use crate::malformed_requests::abort_on_broker_panic;
 
 async fn small_fixture() -> (Arc<ServerState>, Fixture) {
     let server = in_memory_server();
-    let scale = Scale { groups: 10, partitions: 500, large_bytes: 33_000 };
+    let scale =
+        Scale { groups: 10, partitions: 500, large_bytes: 33_000, max_batch_bytes: 200_000 };
     let fixture = Fixture::create(scale, async || Client::new(&server)).await;
     (server, fixture)
 }
@@ -54,6 +56,23 @@ async fn broker_survives_every_shape_of_every_request() {
         join_all(sent).await;
     }
     assert_eq!(fixture.is_intact(&mut Client::new(&server)).await, Some(true));
+}
+
+/// The attack must reach the limits: a request beyond them costs the broker next to nothing.
+#[tokio::test]
+#[ignore = "slow"]
+async fn shrunk_requests_are_just_within_the_limit_on_elements() {
+    let (server, fixture) = small_fixture().await;
+    let max_batch_bytes = MemoryAllotments::default().max_batch_bytes();
+    let keys = [ApiKey::Metadata, ApiKey::OffsetCommit, ApiKey::CreateTopics];
+    for api in APIS.iter().filter(|api| keys.contains(&api.key)) {
+        let repeated = cases(api).into_iter().find(|case| case.shape == Shape::Repeated);
+        let mut case = Case { max_bytes: usize::MAX, ..repeated.unwrap() };
+        case.shrink_to_limits(&fixture, max_batch_bytes);
+        assert!(send(&server, &fixture, case).await.is_some(), "{case}");
+        case.max_elements += case.max_elements / 50;
+        assert_eq!(send(&server, &fixture, case).await, None, "{case}");
+    }
 }
 
 #[tokio::test]

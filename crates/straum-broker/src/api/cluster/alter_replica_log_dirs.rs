@@ -15,9 +15,9 @@ pub(crate) async fn handle(
     call: ApiCall,
     request: AlterReplicaLogDirsRequest,
 ) -> Result<AlterReplicaLogDirsResponse, CloseConnection> {
+    let data_dir = call.server.broker.read_local(|broker| broker.data_dir().to_owned()).await?;
     let image = call.read_barrier().await?;
     let authorizer = call.context.authorizer(&image);
-    let data_dir = call.server.broker.read_local(|broker| broker.data_dir().to_owned()).await?;
     let topics = request.dirs.iter().flat_map(|dir| {
         let is_data_dir = Path::new(dir.path.as_str()) == data_dir;
         dir.topics.iter().map(move |requested| (is_data_dir, requested))

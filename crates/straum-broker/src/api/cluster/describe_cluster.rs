@@ -4,7 +4,8 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::describe_cluster_response::DescribeClusterBroker;
 use kafka_protocol::messages::{BrokerId, DescribeClusterRequest, DescribeClusterResponse};
 
-use crate::api::call::{ClusterView, RequestContext};
+use crate::api::call::RequestContext;
+use crate::api::read::ClusterView;
 use crate::api::wire::to_wire_string;
 
 /// Kafka's endpoint types (KIP-919).
@@ -12,7 +13,7 @@ const BROKER_ENDPOINT_TYPE: i8 = 1;
 const CONTROLLER_ENDPOINT_TYPE: i8 = 2;
 
 pub(crate) fn handle(
-    view: &ClusterView,
+    view: &ClusterView<'_>,
     request: &DescribeClusterRequest,
     context: &RequestContext,
 ) -> DescribeClusterResponse {
@@ -35,7 +36,7 @@ pub(crate) fn handle(
     let response = response.with_brokers(nodes.collect());
     if request.include_cluster_authorized_operations {
         response.with_cluster_authorized_operations(
-            context.authorizer(&view.image).authorized_cluster_operations(),
+            context.authorizer(view.image).authorized_cluster_operations(),
         )
     } else {
         response

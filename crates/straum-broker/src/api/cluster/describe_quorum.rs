@@ -10,19 +10,20 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 
-use crate::api::call::{ClusterView, RequestContext};
+use crate::api::call::RequestContext;
+use crate::api::read::ClusterView;
 use crate::metadata::topics::METADATA_TOPIC;
 
 /// The first version that lists the voters' addresses.
 const FIRST_VERSION_WITH_NODES: i16 = 2;
 
 pub(crate) fn handle(
-    view: &ClusterView,
+    view: &ClusterView<'_>,
     request: &DescribeQuorumRequest,
     context: &RequestContext,
 ) -> DescribeQuorumResponse {
     let response = DescribeQuorumResponse::default();
-    if let Err(error) = context.authorizer(&view.image).authorize_cluster() {
+    if let Err(error) = context.authorizer(view.image).authorize_cluster() {
         return response.with_error_code(error.code());
     }
     let ids = || view.nodes.iter().map(|node| BrokerId(node.id));

@@ -30,7 +30,7 @@ pub(crate) async fn handle(call: &ApiCall, session: &mut Session) -> Option<Pend
     let message = connection.verify(&call.body)?;
     if is_introduction && let Some(delegation) = Delegation::decode(&message) {
         let response = delegation.accept(&call.server, session)?;
-        call.scope.memory.account().set_client(session.client.account_name());
+        call.scope.memory.account().set_client(session.client.key());
         return Some(respond(call, response.as_bytes()));
     }
     // A delegated connection keeps its lease, because a console user can abandon any number.

@@ -4,16 +4,17 @@
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{UnregisterBrokerRequest, UnregisterBrokerResponse};
 
-use crate::api::call::{ClusterView, RequestContext};
+use crate::api::call::RequestContext;
 use crate::api::errors::{ApiError, ErrorFields};
+use crate::api::read::ClusterView;
 
 pub(crate) fn handle(
-    view: &ClusterView,
+    view: &ClusterView<'_>,
     request: &UnregisterBrokerRequest,
     context: &RequestContext,
 ) -> UnregisterBrokerResponse {
     let id = request.broker_id.0;
-    let error = match context.authorizer(&view.image).authorize_cluster() {
+    let error = match context.authorizer(view.image).authorize_cluster() {
         Err(error) => ApiError::from(error),
         Ok(()) if view.nodes.iter().any(|node| node.id == id) => ApiError::new(
             ResponseError::InvalidRequest,

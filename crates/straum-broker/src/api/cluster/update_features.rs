@@ -8,9 +8,9 @@ use kafka_protocol::messages::{UpdateFeaturesRequest, UpdateFeaturesResponse};
 use straum_engine::WriteBatch;
 
 use super::api_versions::FEATURES;
-use crate::api::admin::AdminOperation;
 use crate::api::call::{ApiCall, CloseConnection};
 use crate::api::errors::{ApiError, ErrorFields};
+use crate::api::write::AdminOperation;
 use crate::broker::Broker;
 use crate::metadata::acls::Resource;
 use crate::metadata::cluster_version::{ClusterVersion, VersionLimit};

@@ -10,11 +10,11 @@ use kafka_protocol::messages::{
 };
 use straum_engine::WriteBatch;
 
-use crate::api::admin::{
-    AdminOperation, MAX_CHANGES_PER_WRITE, MAX_TIMEOUT_MS, check_change_count,
-};
 use crate::api::call::{ApiCall, CloseConnection};
 use crate::api::errors::{ApiError, ErrorFields};
+use crate::api::write::{
+    AdminOperation, MAX_CHANGES_PER_WRITE, MAX_TIMEOUT_MS, check_change_count,
+};
 use crate::audit::{self, AuditedChange};
 use crate::metadata::client_quotas::{
     ClientQuotas, EntityName, MAX_QUOTAS_BYTES, QuotaEntity, QuotaKind,

@@ -8,8 +8,9 @@ use kafka_protocol::messages::describe_client_quotas_response::{EntityData, Entr
 use kafka_protocol::messages::{DescribeClientQuotasRequest, DescribeClientQuotasResponse};
 use kafka_protocol::protocol::StrBytes;
 
-use crate::api::call::{ClusterView, RequestContext};
+use crate::api::call::RequestContext;
 use crate::api::errors::{ApiError, ErrorFields};
+use crate::api::read::ClusterView;
 use crate::api::wire::to_wire_string;
 use crate::metadata::client_quotas::{EntityName, QuotaEntity, QuotaKind, QuotaRates};
 
@@ -22,7 +23,7 @@ const MATCH_ANY: i8 = 2;
 type Filter<'a> = BTreeMap<&'a str, Option<EntityName<'a>>>;
 
 pub(crate) fn handle(
-    ClusterView { image, .. }: &ClusterView,
+    ClusterView { image, .. }: &ClusterView<'_>,
     request: &DescribeClientQuotasRequest,
     context: &RequestContext,
 ) -> DescribeClientQuotasResponse {

@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::mem;
+use std::path::Path;
 
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::describe_configs_response::{
@@ -18,9 +19,10 @@ use crate::api::configs::resources::{
     validate_broker_id,
 };
 use crate::api::errors::ApiError;
+use crate::api::read::ClusterView;
 use crate::api::wire::{to_wire_message, to_wire_string};
 use crate::auth::authorizer::Authorizer;
-use crate::broker::Broker;
+use crate::metadata::batch_limit;
 use crate::metadata::config_defs::{CONFIG_DEFS, ConfigDef, ConfigEffect};
 use crate::metadata::configs::{BrokerConfigs, ConfigSource, TopicConfigs};
 use crate::metadata::group_configs::GroupConfigs;
@@ -47,7 +49,8 @@ pub(crate) async fn handle(
     call: ApiCall,
     mut request: DescribeConfigsRequest,
 ) -> Result<DescribeConfigsResponse, CloseConnection> {
-    call.read_barrier().await?;
+    let data_dir = call.server.broker.read_local(|broker| broker.data_dir().to_owned()).await?;
+    let memory = call.server.broker.memory();
     let mut resources = mem::take(&mut request.resources);
     let mut seen = HashSet::new();
     resources
@@ -57,14 +60,13 @@ pub(crate) async fn handle(
     }
 
     let log_filter = call.server.log_filter.clone();
-    let describe = move |broker: &Broker,
+    let describe = move |view: &ClusterView<'_>,
                          context: &RequestContext,
                          resource: &DescribeConfigsResource| {
         let result = DescribeConfigsResult::default()
             .with_resource_type(resource.resource_type)
             .with_resource_name(resource.resource_name.clone());
-        let resolved = match resolve_resource(broker, &context.authorizer(broker.image()), resource)
-        {
+        let resolved = match resolve_resource(view, &context.authorizer(view.image), resource) {
             Ok(resolved) => resolved,
             Err(ApiError { error, reason }) => {
                 let result = result.with_error_code(error.code());
@@ -76,7 +78,9 @@ pub(crate) async fn handle(
             .filter_map(|def| describe_config(&resolved, def, &request))
             .collect();
         match resolved {
-            ConfigResource::Broker(_) => configs.extend(broker_identity_configs(broker, context)),
+            ConfigResource::Broker(_) => {
+                configs.extend(broker_identity_configs(view, &data_dir, context));
+            }
             ConfigResource::BrokerLogger => configs.extend(broker_logger::describe(&log_filter)),
             _ => {}
         }
@@ -85,13 +89,22 @@ pub(crate) async fn handle(
             configs.retain(|config| keys.binary_search(&config.name).is_ok());
             configs.shrink_to_fit(); // Only the retained configs are charged.
         }
+        for config in configs.iter_mut().filter(|config| batch_limit::applies_to(&config.name)) {
+            if let Some(text) = &mut config.documentation {
+                *text = to_wire_string(&format!("{text} {}", batch_limit::describe(memory)));
+            }
+        }
         result.with_configs(configs)
     };
-    Ok(DescribeConfigsResponse::default().with_results(call.read_each(resources, describe).await?))
+    call.read_metadata(move |view, context| {
+        let results = resources.iter().map(|resource| describe(view, context, resource));
+        Ok(DescribeConfigsResponse::default().with_results(context.collect_entries(results)?))
+    })
+    .await
 }
 
 fn resolve_resource<'a>(
-    broker: &'a Broker,
+    view: &ClusterView<'a>,
     authorizer: &Authorizer<'a>,
     resource: &DescribeConfigsResource,
 ) -> Result<ConfigResource<'a>, ApiError> {
@@ -103,14 +116,14 @@ fn resolve_resource<'a>(
         BROKER_RESOURCE => {
             authorizer.authorize_cluster()?;
             if name.is_empty() {
-                return Ok(ConfigResource::AllBrokers(broker.image().broker_configs()));
+                return Ok(ConfigResource::AllBrokers(view.image.broker_configs()));
             }
-            validate_broker_id(broker.node_id(), name)?;
-            Ok(ConfigResource::Broker(broker.image().broker_configs()))
+            validate_broker_id(view.node_id, name)?;
+            Ok(ConfigResource::Broker(view.image.broker_configs()))
         }
         BROKER_LOGGER_RESOURCE => {
             authorizer.authorize_cluster()?;
-            broker_logger::validate_resource_name(broker.node_id(), name)?;
+            broker_logger::validate_resource_name(view.node_id, name)?;
             Ok(ConfigResource::BrokerLogger)
         }
         CLIENT_METRICS_RESOURCE => {
@@ -119,7 +132,7 @@ fn resolve_resource<'a>(
         }
         GROUP_RESOURCE => {
             authorize_group_resource(authorizer, name)?;
-            Ok(ConfigResource::Group(broker.image().group_configs(name)))
+            Ok(ConfigResource::Group(view.image.group_configs(name)))
         }
         other => Err(unsupported_resource_error(other)),
     }
@@ -192,18 +205,19 @@ fn describe_config(
 
 /// Returns the read-only configs that identify this broker: its id, listener and data directory.
 fn broker_identity_configs(
-    broker: &Broker,
+    view: &ClusterView<'_>,
+    data_dir: &Path,
     context: &RequestContext,
 ) -> Vec<DescribeConfigsResourceResult> {
     let node = &context.client.broker;
     let protocol = context.client.protocol;
-    let id = broker.node_id().to_string();
-    let authorizer = if broker.image().acls().are_enforced() { "built-in" } else { "" };
+    let id = view.node_id.to_string();
+    let authorizer = if view.image.acls().are_enforced() { "built-in" } else { "" };
     let configs = [
         ("advertised.listeners", format!("{protocol}://{}:{}", &*node.host, node.port)),
         ("authorizer.class.name", authorizer.to_owned()),
         ("broker.id", id.clone()),
-        ("log.dirs", broker.data_dir().display().to_string()),
+        ("log.dirs", data_dir.display().to_string()),
         ("node.id", id),
     ];
     let described = configs.map(|(name, value)| {

@@ -14,14 +14,15 @@ use super::resources::{
     BROKER_LOGGER_RESOURCE, BROKER_RESOURCE, GROUP_RESOURCE, TOPIC_RESOURCE,
     authorize_group_resource, unsupported_resource_error, validate_broker_id,
 };
-use crate::api::admin::{self, AdminOperation, MAX_TIMEOUT_MS, run_concurrently};
 use crate::api::call::{ApiCall, CloseConnection};
 use crate::api::duplicates::find_duplicates;
 use crate::api::errors::{ApiError, ErrorFields};
+use crate::api::write::{self, AdminOperation, MAX_TIMEOUT_MS, run_concurrently};
 use crate::audit::{self, AuditedChange};
 use crate::broker::Broker;
 use crate::logging::Logger;
 use crate::metadata::acls::Resource;
+use crate::metadata::batch_limit;
 use crate::metadata::cluster_name::{self, CLUSTER_NAME_CONFIG};
 use crate::metadata::config_defs::{CONFIG_DEFS, ConfigDef};
 use crate::metadata::configs::{ConfigChange, ConfigError, ConfigMap, TopicConfigs};
@@ -143,11 +144,14 @@ pub(crate) async fn alter_configs(
         changes.push(move || async move {
             let audit = start_audit(call, alteration).unless(validate_only);
             let altered = admin.propose(plan).await;
-            audit.finish(admin::error_code(&altered));
+            audit.finish(write::error_code(&altered));
+            if altered.is_ok() && !validate_only {
+                report_batch_limit(call, alteration);
+            }
             altered
         });
     }
-    run_concurrently(call, changes).await
+    Ok(run_concurrently(changes).await)
 }
 
 fn start_audit(call: &ApiCall, alteration: &ConfigAlteration<'_>) -> AuditedChange {
@@ -160,6 +164,19 @@ fn start_audit(call: &ApiCall, alteration: &ConfigAlteration<'_>) -> AuditedChan
     let changes = changes.map(|(name, change)| describe_change(name, *change));
     let others = alteration.resets_others.then(|| "all others=(default)".to_owned());
     call.context.audit(resource, audit::list(changes.chain(others)))
+}
+
+fn report_batch_limit(call: &ApiCall, alteration: &ConfigAlteration<'_>) {
+    let resource = match alteration.resource_type {
+        TOPIC_RESOURCE => Resource::Topic(alteration.resource_name),
+        BROKER_RESOURCE => Resource::Cluster,
+        _ => return,
+    };
+    for (name, change) in alteration.changes.iter().flatten() {
+        if let ConfigChange::Set(value) = change {
+            batch_limit::check_config(resource, name, value, call.server.broker.memory());
+        }
+    }
 }
 
 /// Omits the middle of a long config value, so that padding hides neither it nor other changes.

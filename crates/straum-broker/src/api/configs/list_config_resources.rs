@@ -8,7 +8,8 @@ use super::resources::{
     BROKER_LOGGER_RESOURCE, BROKER_RESOURCE, CLIENT_METRICS_RESOURCE, GROUP_RESOURCE,
     TOPIC_RESOURCE,
 };
-use crate::api::call::{ClusterView, RequestContext};
+use crate::api::call::RequestContext;
+use crate::api::read::ClusterView;
 use crate::api::wire::to_wire_string;
 
 const ALL_TYPES: [i8; 5] = [
@@ -20,7 +21,7 @@ const ALL_TYPES: [i8; 5] = [
 ];
 
 pub(crate) fn handle(
-    ClusterView { image, nodes, .. }: &ClusterView,
+    ClusterView { image, nodes, .. }: &ClusterView<'_>,
     request: &ListConfigResourcesRequest,
     context: &RequestContext,
 ) -> ListConfigResourcesResponse {

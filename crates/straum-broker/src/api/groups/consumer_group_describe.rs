@@ -8,11 +8,11 @@ use kafka_protocol::messages::{
     ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, GroupId, TopicName,
 };
 
-use crate::api::call::{ApiCall, CoordinatorRequest, GroupReadError, RequestContext};
+use crate::api::call::RequestContext;
+use crate::api::coordinator::{CoordinatorRequest, Reply, ReplyResult};
 use crate::api::duplicates::distinct;
 use crate::api::errors::ApiError;
 use crate::api::groups::validate_group_id;
-use crate::api::slices::Owning;
 use crate::api::wire::to_wire_message;
 use crate::auth::authorizer::Authorizer;
 use crate::broker::coordination::CoordinatorContext;
@@ -20,42 +20,38 @@ use crate::groups::AnyGroup;
 use crate::groups::consumer::description::GroupSnapshot;
 use crate::metadata::acls::Resource;
 
-pub(crate) async fn handle(
-    call: ApiCall,
-    request: Arc<ConsumerGroupDescribeRequest>,
-) -> Result<ConsumerGroupDescribeResponse, GroupReadError> {
-    let ids = distinct(request.group_ids.iter().cloned());
-    let snapshots = call.read_each_in_coordinator(ids, |coordinator, context, id| {
-        let snapshot = take_snapshot(coordinator, context, id);
-        let bytes = snapshot
-            .as_ref()
-            .map_or_else(|failure| failure.reason.len(), |group| group.memory_bytes());
-        Owning { value: (id.clone(), snapshot), bytes: 2 * size_of::<DescribedGroup>() + bytes }
-    });
-    let snapshots = snapshots.await?;
-
-    let image = call.server.broker.image();
-    tokio::task::yield_now().await; // A large request moves to its runtime here.
-    let mut groups = Vec::with_capacity(snapshots.len());
-    for Owning { value: (id, snapshot), .. } in snapshots {
-        call.reserve(snapshot.as_ref().map_or(0, |group| group.description_bytes(&image))).await?;
-        let authorizer = call.context.authorizer(&image);
-        let described = snapshot.and_then(|snapshot| {
-            let described = snapshot.describe(&image);
-            authorize_topics(described.members.iter().flat_map(topics_of), &authorizer)?;
-            Ok(described)
-        });
-        let described = match described {
-            Ok(described) if request.include_authorized_operations => described
-                .with_authorized_operations(authorizer.authorized_operations(Resource::Group(&id))),
-            Ok(described) => described,
-            Err(ApiError { error, reason }) => DescribedGroup::default()
+pub(crate) fn handle(
+    coordinator: &mut CoordinatorContext<'_>,
+    request: &Arc<ConsumerGroupDescribeRequest>,
+    context: &RequestContext,
+) -> ReplyResult<ConsumerGroupDescribeRequest> {
+    // A description can be far larger than its group, and is dropped if a topic is not authorized.
+    let mut described_bytes = 0;
+    let mut describe = |id: &GroupId| -> Result<DescribedGroup, ApiError> {
+        let snapshot = take_snapshot(coordinator, context, id)?;
+        let image = coordinator.broker().image();
+        described_bytes += snapshot.description_bytes(image);
+        context.check_response_size(described_bytes).map_err(ResponseError::from)?;
+        let described = snapshot.describe(image);
+        let authorizer = context.authorizer(image);
+        let topics = described.members.iter().flat_map(topics_of);
+        authorize_topics(topics, &authorizer)?;
+        if !request.include_authorized_operations {
+            return Ok(described);
+        }
+        let operations = authorizer.authorized_operations(Resource::Group(id));
+        Ok(described.with_authorized_operations(operations))
+    };
+    let groups = distinct(&request.group_ids).into_iter().map(|id| {
+        let described = describe(id).unwrap_or_else(|ApiError { error, reason }| {
+            DescribedGroup::default()
                 .with_error_code(error.code())
-                .with_error_message(Some(to_wire_message(&reason))),
-        };
-        groups.push(described.with_group_id(id));
-    }
-    Ok(ConsumerGroupDescribeResponse::default().with_groups(groups))
+                .with_error_message(Some(to_wire_message(&reason)))
+        });
+        described.with_group_id(id.clone())
+    });
+    let groups = context.collect_entries(groups)?;
+    Ok(Reply::Ready(ConsumerGroupDescribeResponse::default().with_groups(groups)))
 }
 
 /// After `GROUP_ID_NOT_FOUND`, clients fall back to `DescribeGroups`.
@@ -63,11 +59,11 @@ fn take_snapshot(
     coordinator: &mut CoordinatorContext<'_>,
     context: &RequestContext,
     id: &GroupId,
-) -> Result<Box<GroupSnapshot>, ApiError> {
+) -> Result<GroupSnapshot, ApiError> {
     let authorized = context.authorizer(coordinator.broker().image()).authorize_group(id);
     authorized.and_then(|()| validate_group_id(id))?;
     let reason = match coordinator.group(id)?.groups.get(id) {
-        Some(AnyGroup::Consumer(group)) => return Ok(Box::new(group.snapshot())),
+        Some(AnyGroup::Consumer(group)) => return Ok(group.snapshot()),
         Some(_) => "is not a consumer group",
         None => "not found",
     };
@@ -93,6 +89,8 @@ pub(crate) fn authorize_topics<'a>(
 }
 
 impl CoordinatorRequest for ConsumerGroupDescribeRequest {
+    const IS_READ_ONLY: bool = true;
+
     fn group(&self) -> Option<&GroupId> {
         None
     }

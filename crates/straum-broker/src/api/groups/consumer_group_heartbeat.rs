@@ -9,7 +9,8 @@ use kafka_protocol::protocol::StrBytes;
 use straum_protocol::batch::StaticApiError;
 use straum_protocol::consumer_protocol::MAX_TOPIC_NAMES;
 
-use crate::api::call::{ApiCall, CloseConnection, CoordinatorRequest, RequestContext};
+use crate::api::call::{ApiCall, CloseConnection, RequestContext};
+use crate::api::coordinator::{CoordinatorRequest, Reply, ReplyResult};
 use crate::api::wire::to_wire_message;
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::assignor::Assignor;
@@ -37,25 +38,28 @@ pub(crate) async fn handle(
         && request.member_epoch >= JOIN_EPOCH // A member can leave with any pattern.
         && (pattern.len() > SMALL_PATTERN_BYTES || compile_nfa(pattern, SMALL_NFA_BYTES).is_err())
     {
-        // Compiling is expensive, so the client is authorized first and then waits for its turn.
-        let image = call
-            .image_where(|authorizer| authorizer.authorize_group(&request.group_id).is_ok())
-            .await?;
-        if let Err(error) = call.context.authorizer(&image).authorize_group(&request.group_id) {
+        // Compiling is expensive, so the client is authorized first.
+        if let Err(error) = authorize_group(&call, &request.group_id).await? {
             return Ok(request.error_response(error));
         }
-        drop(image);
-        call.mark_large();
-        let _turn = call.server.pattern_turn.lock(call.context.client.user_hash()).await;
-        tokio::task::yield_now().await;
-        validity = compile_nfa(pattern, usize::MAX)
-            .map(drop)
-            .map_err(|error| (ResponseError::InvalidRegularExpression, error.message()));
+        let pattern = pattern.clone();
+        let compiled =
+            call.run_in_slot(move || compile_nfa(&pattern, usize::MAX).map(drop)).await?;
+        validity =
+            compiled.map_err(|error| (ResponseError::InvalidRegularExpression, error.message()));
     }
-    let response = call.coordinator_response(request, move |coordinator, request, context| {
+    call.in_coordinator(request, move |coordinator, request, context| {
         heartbeat(coordinator, request, context, validity)
-    });
-    Ok(response.await)
+    })
+    .await
+}
+
+async fn authorize_group(
+    call: &ApiCall,
+    id: &GroupId,
+) -> Result<Result<(), ResponseError>, CloseConnection> {
+    let image = call.image_where(|authorizer| authorizer.authorize_group(id).is_ok()).await?;
+    Ok(call.context.authorizer(&image).authorize_group(id))
 }
 
 fn heartbeat(
@@ -63,7 +67,7 @@ fn heartbeat(
     request: &ConsumerGroupHeartbeatRequest,
     context: &RequestContext,
     validity: Result<(), StaticApiError>,
-) -> Result<ConsumerGroupHeartbeatResponse, ResponseError> {
+) -> ReplyResult<ConsumerGroupHeartbeatRequest> {
     let group = coordinator.group(&request.group_id)?;
     let checked = validity.and_then(|()| {
         let authorizer = context.authorizer(group.image);
@@ -74,11 +78,11 @@ fn heartbeat(
     let response = checked.and_then(|()| {
         group.groups.consumer_heartbeat(request, context.client_info(), group.image, group.now)
     });
-    Ok(response.unwrap_or_else(|(error, reason)| {
+    Ok(Reply::Ready(response.unwrap_or_else(|(error, reason)| {
         request
             .error_response(error)
             .with_error_message(Some(error_message(request, error, reason)))
-    }))
+    })))
 }
 
 /// Adds the name that an error is about to its reason, in Kafka's wording.

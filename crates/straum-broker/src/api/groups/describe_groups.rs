@@ -7,7 +7,8 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::describe_groups_response::DescribedGroup;
 use kafka_protocol::messages::{DescribeGroupsRequest, DescribeGroupsResponse, GroupId};
 
-use crate::api::call::{ApiCall, CoordinatorRequest, GroupReadError, RequestContext};
+use crate::api::call::RequestContext;
+use crate::api::coordinator::{CoordinatorRequest, Reply, ReplyResult};
 use crate::api::duplicates::distinct;
 use crate::api::wire::{to_wire_message, to_wire_string};
 use crate::broker::coordination::CoordinatorContext;
@@ -17,48 +18,53 @@ use crate::metadata::acls::Resource;
 /// The first version that reports `GROUP_ID_NOT_FOUND` (KIP-1043).
 const FIRST_VERSION_WITH_NOT_FOUND: i16 = 6;
 
-pub(crate) async fn handle(
-    call: ApiCall,
-    request: Arc<DescribeGroupsRequest>,
-) -> Result<DescribeGroupsResponse, GroupReadError> {
-    let ids = distinct(request.groups.iter().cloned());
-    let describe = move |coordinator: &mut CoordinatorContext<'_>,
-                         context: &RequestContext,
-                         id: &GroupId|
-          -> Result<_, ResponseError> {
-        context.authorizer(coordinator.broker().image()).authorize_group(id)?;
-        let group = coordinator.group(id)?;
-        let described = match group.groups.get(id) {
-            Some(AnyGroup::Classic(classic_group)) => classic_group.describe(),
-            None if group.exists(id) => {
-                DescribedGroup::default().with_group_state(to_wire_string("Empty"))
-            }
-            other => {
-                let dead = DescribedGroup::default().with_group_state(to_wire_string("Dead"));
-                if context.version >= FIRST_VERSION_WITH_NOT_FOUND {
-                    let reason =
-                        if other.is_some() { "is not a classic group" } else { "not found" };
-                    let message = to_wire_message(&format!("Group {} {reason}.", **id));
-                    let dead = dead.with_error_code(ResponseError::GroupIdNotFound.code());
-                    return Ok(dead.with_error_message(Some(message)));
-                }
-                dead
-            }
-        };
-        if !request.include_authorized_operations {
-            return Ok(described);
-        }
-        let operations = context.authorizer(group.image).authorized_operations(Resource::Group(id));
-        Ok(described.with_authorized_operations(operations))
-    };
-    let groups = call.read_each_in_coordinator(ids, move |coordinator, context, id| {
+pub(crate) fn handle(
+    coordinator: &mut CoordinatorContext<'_>,
+    request: &Arc<DescribeGroupsRequest>,
+    context: &RequestContext,
+) -> ReplyResult<DescribeGroupsRequest> {
+    let groups = distinct(&request.groups).into_iter().map(|id| {
         let failed = |error: ResponseError| DescribedGroup::default().with_error_code(error.code());
-        describe(coordinator, context, id).unwrap_or_else(failed).with_group_id(id.clone())
+        describe(coordinator, request, context, id).unwrap_or_else(failed).with_group_id(id.clone())
     });
-    Ok(DescribeGroupsResponse::default().with_groups(groups.await?))
+    let groups = context.collect_entries(groups)?;
+    Ok(Reply::Ready(DescribeGroupsResponse::default().with_groups(groups)))
+}
+
+fn describe(
+    coordinator: &mut CoordinatorContext<'_>,
+    request: &DescribeGroupsRequest,
+    context: &RequestContext,
+    id: &GroupId,
+) -> Result<DescribedGroup, ResponseError> {
+    context.authorizer(coordinator.broker().image()).authorize_group(id)?;
+    let group = coordinator.group(id)?;
+    let described = match group.groups.get(id) {
+        Some(AnyGroup::Classic(classic_group)) => classic_group.describe(),
+        None if group.exists(id) => {
+            DescribedGroup::default().with_group_state(to_wire_string("Empty"))
+        }
+        other => {
+            let dead = DescribedGroup::default().with_group_state(to_wire_string("Dead"));
+            if context.version >= FIRST_VERSION_WITH_NOT_FOUND {
+                let reason = if other.is_some() { "is not a classic group" } else { "not found" };
+                let message = to_wire_message(&format!("Group {} {reason}.", **id));
+                let dead = dead.with_error_code(ResponseError::GroupIdNotFound.code());
+                return Ok(dead.with_error_message(Some(message)));
+            }
+            dead
+        }
+    };
+    if !request.include_authorized_operations {
+        return Ok(described);
+    }
+    let operations = context.authorizer(group.image).authorized_operations(Resource::Group(id));
+    Ok(described.with_authorized_operations(operations))
 }
 
 impl CoordinatorRequest for DescribeGroupsRequest {
+    const IS_READ_ONLY: bool = true;
+
     fn group(&self) -> Option<&GroupId> {
         None
     }

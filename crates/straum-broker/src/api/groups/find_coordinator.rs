@@ -31,36 +31,42 @@ pub(crate) async fn handle(
     call: ApiCall,
     request: FindCoordinatorRequest,
 ) -> Result<FindCoordinatorResponse, CloseConnection> {
-    call.read_barrier().await?;
-    let is_batched = call.context.version >= FIRST_BATCHED_VERSION;
-    let keys = if is_batched { request.coordinator_keys } else { vec![request.key] };
-    let look_up = move |broker: &Broker, context: &RequestContext, key: &StrBytes| {
-        let coordinator = Coordinator::default().with_key(key.clone());
-        match find_coordinator(broker, context, request.key_type, key) {
-            Ok(node) => coordinator
-                .with_error_message(None)
-                .with_node_id(BrokerId(node.id))
-                .with_host(node.host)
-                .with_port(node.port),
-            Err(LookupError { error, reason }) => coordinator
-                .with_error_code(error.code())
-                .with_error_message(reason.map(StrBytes::from_static_str))
-                .with_node_id(BrokerId(-1))
-                .with_port(-1),
+    call.read(move |broker, context| {
+        let look_up = |key| look_up(broker, context, request.key_type, key);
+        if context.version < FIRST_BATCHED_VERSION {
+            return Ok(unbatched_response(look_up(&request.key), context.version));
         }
-    };
-    let mut coordinators = call.read_each(keys, look_up).await?;
+        let coordinators = request.coordinator_keys.iter().map(look_up).collect();
+        Ok(FindCoordinatorResponse::default().with_coordinators(coordinators))
+    })
+    .await
+}
+
+fn look_up(broker: &Broker, context: &RequestContext, key_type: i8, key: &StrBytes) -> Coordinator {
+    let coordinator = Coordinator::default().with_key(key.clone());
+    match find_coordinator(broker, context, key_type, key) {
+        Ok(node) => coordinator
+            .with_error_message(None)
+            .with_node_id(BrokerId(node.id))
+            .with_host(node.host)
+            .with_port(node.port),
+        Err(LookupError { error, reason }) => coordinator
+            .with_error_code(error.code())
+            .with_error_message(reason.map(StrBytes::from_static_str))
+            .with_node_id(BrokerId(-1))
+            .with_port(-1),
+    }
+}
+
+fn unbatched_response(found: Coordinator, version: i16) -> FindCoordinatorResponse {
     let response = FindCoordinatorResponse::default();
-    let Some(found) = coordinators.pop_if(|_| !is_batched) else {
-        return Ok(response.with_coordinators(coordinators));
-    };
     let response = response.with_error_code(found.error_code).with_node_id(found.node_id);
     let response = response.with_host(found.host).with_port(found.port);
-    Ok(if call.context.version >= FIRST_VERSION_WITH_MESSAGE {
+    if version >= FIRST_VERSION_WITH_MESSAGE {
         response.with_error_message(found.error_message)
     } else {
         response
-    })
+    }
 }
 
 fn find_coordinator(

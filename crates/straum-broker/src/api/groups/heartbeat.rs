@@ -5,7 +5,8 @@ use std::sync::Arc;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{GroupId, HeartbeatRequest, HeartbeatResponse};
 
-use crate::api::call::{CoordinatorRequest, RequestContext};
+use crate::api::call::RequestContext;
+use crate::api::coordinator::{CoordinatorRequest, Reply, ReplyResult};
 use crate::api::groups::validate_group_id;
 use crate::broker::coordination::CoordinatorContext;
 
@@ -13,11 +14,11 @@ pub(crate) fn handle(
     coordinator: &mut CoordinatorContext<'_>,
     request: &Arc<HeartbeatRequest>,
     _: &RequestContext,
-) -> Result<HeartbeatResponse, ResponseError> {
+) -> ReplyResult<HeartbeatRequest> {
     validate_group_id(&request.group_id)?;
     let group = coordinator.group(&request.group_id)?;
     group.groups.heartbeat(request, group.image, group.now)?;
-    Ok(HeartbeatResponse::default())
+    Ok(Reply::Ready(HeartbeatResponse::default()))
 }
 
 impl CoordinatorRequest for HeartbeatRequest {

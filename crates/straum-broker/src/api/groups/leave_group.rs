@@ -8,7 +8,8 @@ use kafka_protocol::messages::leave_group_request::MemberIdentity;
 use kafka_protocol::messages::leave_group_response::MemberResponse;
 use kafka_protocol::messages::{GroupId, LeaveGroupRequest, LeaveGroupResponse};
 
-use crate::api::call::{CoordinatorRequest, RequestContext};
+use crate::api::call::RequestContext;
+use crate::api::coordinator::{CoordinatorRequest, Reply, ReplyResult};
 use crate::api::errors::to_error_code;
 use crate::api::groups::validate_group_id;
 use crate::audit::{self, RateLimit};
@@ -23,14 +24,14 @@ pub(crate) fn handle(
     coordinator: &mut CoordinatorContext<'_>,
     request: &Arc<LeaveGroupRequest>,
     context: &RequestContext,
-) -> Result<LeaveGroupResponse, ResponseError> {
+) -> ReplyResult<LeaveGroupRequest> {
     let id = &request.group_id;
     validate_group_id(id)?;
     let group = coordinator.group(id)?;
     if context.version < FIRST_BATCHED_VERSION {
         let member = MemberIdentity::default().with_member_id(request.member_id.clone());
         group.groups.leave(id, &[member], group.now).into_iter().collect::<Result<(), _>>()?;
-        return Ok(LeaveGroupResponse::default());
+        return Ok(Reply::Ready(LeaveGroupResponse::default()));
     }
     if request.members.len() > MAX_MEMBERS {
         return Err(ResponseError::InvalidRequest);
@@ -43,7 +44,7 @@ pub(crate) fn handle(
             .with_group_instance_id(member.group_instance_id.clone())
             .with_error_code(to_error_code(&result))
     });
-    Ok(LeaveGroupResponse::default().with_members(members.collect()))
+    Ok(Reply::Ready(LeaveGroupResponse::default().with_members(members.collect())))
 }
 
 /// Logs the members that were removed by instance id alone. A member that leaves sends its own id.

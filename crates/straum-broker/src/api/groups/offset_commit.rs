@@ -1,5 +1,5 @@
 //! `OffsetCommit`: commits offsets, which are durable before the response is sent. All partitions
-//! of a slice that pass validation are committed atomically.
+//! that pass validation are committed atomically, in one write batch of at most 4 MiB.
 
 use std::iter;
 use std::sync::Arc;
@@ -9,9 +9,10 @@ use kafka_protocol::messages::offset_commit_response::{
     OffsetCommitResponsePartition, OffsetCommitResponseTopic,
 };
 use kafka_protocol::messages::{GroupId, OffsetCommitRequest, OffsetCommitResponse};
-use straum_engine::Outcome;
+use straum_engine::{Outcome, WriteBatch};
 
-use crate::api::call::{CoordinatorRequest, RequestContext, ResponseAfterWrite};
+use crate::api::call::RequestContext;
+use crate::api::coordinator::{CoordinatorRequest, Reply, ReplyResult};
 use crate::api::errors::to_error_code;
 use crate::api::write_batch::size_limited_write_batch;
 use crate::audit::{self, AuditedChange, RateLimit};
@@ -27,7 +28,7 @@ pub(crate) fn handle(
     coordinator: &mut CoordinatorContext<'_>,
     request: &Arc<OffsetCommitRequest>,
     context: &RequestContext,
-) -> Result<ResponseAfterWrite<OffsetCommitResponse>, ResponseError> {
+) -> ReplyResult<OffsetCommitRequest> {
     let committer = OffsetCommitter {
         member_id: &request.member_id,
         instance_id: request.group_instance_id.as_ref(),
@@ -70,6 +71,7 @@ pub(crate) fn handle(
         }));
     }
     drop(validate);
+    check_batch_size(&batch)?;
 
     let audit = if committer.generation < 0 {
         audit_offset_reset(&group, request, &admitted, context)
@@ -78,11 +80,11 @@ pub(crate) fn handle(
     };
     let written = group.propose(batch);
     let request = Arc::clone(request);
-    Ok(Box::pin(async move {
+    Ok(Reply::AfterWrite(Box::pin(async move {
         let written = written.await;
         audit.finish(to_error_code(&written));
         Ok(build_response(&request, partition_results(admitted, written, |_| Ok(()))))
-    }))
+    })))
 }
 
 /// Starts the audit event for a commit from outside the group. Consumers that assign partitions
@@ -122,6 +124,12 @@ fn audit_offset_reset(
     let resets = resets.iter().map(|(topic, index, offset)| format!("{topic}-{index}={offset}"));
     let limit = if moves_back || had_members { RateLimit::Generous } else { RateLimit::Strict };
     context.audit(Resource::Group(id), audit::list(resets)).with_rate_limit(Some(limit))
+}
+
+/// Fails a whole request whose changes of offsets do not fit in one write batch. Call this before
+/// any other work for each partition that involves the group id, which can be long.
+pub(crate) fn check_batch_size(batch: &WriteBatch) -> Result<(), ResponseError> {
+    batch.validate().map_err(|_| ResponseError::InvalidCommitOffsetSize)
 }
 
 /// Returns the result for each partition of a request. Each admitted partition must have exactly

@@ -10,8 +10,9 @@ use kafka_protocol::messages::offset_delete_response::{
 use kafka_protocol::messages::{GroupId, OffsetDeleteRequest, OffsetDeleteResponse};
 use straum_engine::Command;
 
-use super::offset_commit::partition_results;
-use crate::api::call::{CoordinatorRequest, RequestContext, ResponseAfterWrite};
+use super::offset_commit::{check_batch_size, partition_results};
+use crate::api::call::RequestContext;
+use crate::api::coordinator::{CoordinatorRequest, Reply, ReplyResult};
 use crate::api::errors::to_error_code;
 use crate::api::groups::validate_group_id;
 use crate::api::write_batch::size_limited_write_batch;
@@ -24,7 +25,7 @@ pub(crate) fn handle(
     coordinator: &mut CoordinatorContext<'_>,
     request: &Arc<OffsetDeleteRequest>,
     context: &RequestContext,
-) -> Result<ResponseAfterWrite<OffsetDeleteResponse>, ResponseError> {
+) -> ReplyResult<OffsetDeleteRequest> {
     let id = &request.group_id;
     validate_group_id(id)?;
     let mut group = coordinator.group(id)?;
@@ -51,6 +52,7 @@ pub(crate) fn handle(
         Ok(())
     });
     let admitted = admitted.collect();
+    check_batch_size(&batch)?;
 
     let details = audit::list(deleted.iter().map(|(topic, index)| format!("{topic}-{index}")));
     let audit = context.audit(Resource::Group(id), details).unless(deleted.is_empty());
@@ -59,7 +61,7 @@ pub(crate) fn handle(
     }
     let written = group.propose(batch);
     let request = Arc::clone(request);
-    Ok(Box::pin(async move {
+    Ok(Reply::AfterWrite(Box::pin(async move {
         let written = written.await;
         audit.finish(to_error_code(&written));
         let mut results = partition_results(admitted, Ok(written?), |_| Ok(()));
@@ -76,7 +78,7 @@ pub(crate) fn handle(
                 .with_partitions(partitions)
         });
         Ok(OffsetDeleteResponse::default().with_topics(topics.collect()))
-    }))
+    })))
 }
 
 impl CoordinatorRequest for OffsetDeleteRequest {

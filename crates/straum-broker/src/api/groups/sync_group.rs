@@ -5,19 +5,19 @@ use std::sync::Arc;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{GroupId, SyncGroupRequest, SyncGroupResponse};
 
-use crate::api::call::{CoordinatorRequest, RequestContext};
+use crate::api::call::RequestContext;
+use crate::api::coordinator::{CoordinatorRequest, Reply, ReplyResult};
 use crate::api::groups::validate_group_id;
 use crate::broker::coordination::CoordinatorContext;
-use crate::groups::DelayedResponse;
 
 pub(crate) fn handle(
     coordinator: &mut CoordinatorContext<'_>,
     request: &Arc<SyncGroupRequest>,
     _: &RequestContext,
-) -> Result<DelayedResponse<SyncGroupResponse>, ResponseError> {
+) -> ReplyResult<SyncGroupRequest> {
     validate_group_id(&request.group_id)?;
     let group = coordinator.group(&request.group_id)?;
-    group.groups.sync(request, group.image, group.now)
+    Ok(Reply::AfterRebalance(group.groups.sync(request, group.image, group.now)?))
 }
 
 impl CoordinatorRequest for SyncGroupRequest {

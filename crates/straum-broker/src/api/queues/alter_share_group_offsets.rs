@@ -15,9 +15,10 @@ use kafka_protocol::messages::{
     AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse, GroupId,
 };
 use straum_engine::{Offset, ShareAction};
+use uuid::Uuid;
 
 use super::share_fetch::start_offsets;
-use super::share_offset_changes::{Change, prepare_group, write_changes};
+use super::share_offset_changes::{Change, changes_per_step, prepare_group, write_step};
 use crate::api::call::{ApiCall, CloseConnection};
 use crate::api::errors::{ApiError, ErrorFields};
 use crate::audit::{self, RateLimit};
@@ -29,28 +30,27 @@ pub(crate) async fn handle(
     request: AlterShareGroupOffsetsRequest,
 ) -> Result<AlterShareGroupOffsetsResponse, CloseConnection> {
     let id = &request.group_id;
-    let image = match prepare_group(&call, id, true).await {
-        Ok(image) => image,
+    let planned = prepare_group(&call, id, true, move |group, context| {
+        let authorizer = context.authorizer(group.image);
+        let mut plan = Plan::default();
+        for topic in &request.topics {
+            let response = plan.add(topic, authorizer.topic(&topic.topic_name));
+            plan.responses.push(response);
+        }
+        plan
+    });
+    let plan = match planned.await {
+        Ok(plan) => plan,
         Err(error) => return Ok(error_response(error)),
     };
-    let mut plan = Plan::default();
-    let authorizer = call.context.authorizer(&image);
-    let topics =
-        request.topics.iter().map(|topic| plan.add(topic, authorizer.topic(&topic.topic_name)));
-    let topics = topics.collect();
     if let Err(error) = start_other_partitions(&call, id, &plan).await? {
         return Ok(error_response(error));
     }
 
     let audit = call.context.audit(Resource::Group(id), audit::list(&plan.details));
     let audit = audit.unless(plan.offsets.is_empty()).with_rate_limit(Some(RateLimit::Generous));
-    let seek = |(log, offset): (&&str, &Offset)| {
-        let action = ShareAction::Seek { offset: *offset, if_absent: false };
-        Change { log: (*log).to_owned(), action }
-    };
-    let changes: Vec<_> = plan.offsets.iter().map(seek).collect();
-    let response = match write_changes(&call, id, &changes).await {
-        Ok(()) => AlterShareGroupOffsetsResponse::default().with_responses(topics),
+    let response = match write_offsets(&call, id, plan.offsets).await {
+        Ok(()) => AlterShareGroupOffsetsResponse::default().with_responses(plan.responses),
         Err(error) => error_response(error),
     };
     audit.finish(response.error_code);
@@ -59,27 +59,29 @@ pub(crate) async fn handle(
 
 /// The requested changes that are valid.
 #[derive(Default)]
-struct Plan<'a> {
+struct Plan {
     /// The new start offset in each log. A request may repeat a partition, and the last one wins.
-    offsets: BTreeMap<&'a str, Offset>,
+    offsets: BTreeMap<String, Offset>,
     /// The description of each change, for the audit log.
     details: Vec<String>,
-    /// The topics that change, by name.
-    topics: BTreeMap<&'a str, ChangedTopic<'a>>,
+    /// The topics that change, by id.
+    topics: BTreeMap<Uuid, ChangedTopic>,
+    /// The response of each topic for when the changes have been written.
+    responses: Vec<AlterShareGroupOffsetsResponseTopic>,
 }
 
-struct ChangedTopic<'a> {
-    topic: &'a Topic,
+struct ChangedTopic {
+    partition_count: usize,
     /// The indexes of the partitions that change.
     partitions: BTreeSet<i32>,
 }
 
-impl<'a> Plan<'a> {
+impl Plan {
     /// Adds the partitions of a topic, and returns its response for when they have been written.
     fn add(
         &mut self,
         requested: &RequestedTopic,
-        topic: Result<&'a Topic, ResponseError>,
+        topic: Result<&Topic, ResponseError>,
     ) -> AlterShareGroupOffsetsResponseTopic {
         let partitions = requested.partitions.iter().map(|partition| {
             let result = topic.and_then(|topic| self.add_partition(topic, partition));
@@ -97,15 +99,16 @@ impl<'a> Plan<'a> {
 
     fn add_partition(
         &mut self,
-        topic: &'a Topic,
+        topic: &Topic,
         requested: &RequestedPartition,
     ) -> Result<(), ResponseError> {
         let index = requested.partition_index;
         let log = topic.log_name(index).ok_or(ResponseError::UnknownTopicOrPartition)?;
         let offset = requested.start_offset.try_into().or(Err(ResponseError::InvalidRequest))?;
-        self.offsets.insert(log, offset);
-        let unchanged = ChangedTopic { topic, partitions: BTreeSet::new() };
-        self.topics.entry(&topic.name).or_insert(unchanged).partitions.insert(index);
+        self.offsets.insert(log.to_owned(), offset);
+        let unchanged =
+            ChangedTopic { partition_count: topic.logs.len(), partitions: BTreeSet::new() };
+        self.topics.entry(topic.id).or_insert(unchanged).partitions.insert(index);
         self.details.push(format!("{}-{index}={offset}", topic.name));
         Ok(())
     }
@@ -116,16 +119,33 @@ impl<'a> Plan<'a> {
 async fn start_other_partitions(
     call: &ApiCall,
     id: &GroupId,
-    plan: &Plan<'_>,
+    plan: &Plan,
 ) -> Result<Result<(), ApiError>, CloseConnection> {
-    for ChangedTopic { topic, partitions } in plan.topics.values() {
-        if partitions.len() < topic.partition_count() as usize
-            && let Err(error) = start_offsets::initialize(call, id, topic).await?
+    for (topic_id, ChangedTopic { partition_count, partitions }) in &plan.topics {
+        if partitions.len() < *partition_count
+            && let Err(error) = start_offsets::initialize(call, id, *topic_id).await?
         {
             return Ok(Err(ApiError::from(error)));
         }
     }
     Ok(Ok(()))
+}
+
+async fn write_offsets(
+    call: &ApiCall,
+    id: &GroupId,
+    offsets: BTreeMap<String, Offset>,
+) -> Result<(), ApiError> {
+    let mut offsets = offsets.into_iter();
+    while offsets.len() > 0 {
+        let step = offsets.by_ref().take(changes_per_step(id)).map(|(log, offset)| Change {
+            log,
+            action: ShareAction::Seek { offset, if_absent: false },
+        });
+        let step: Vec<_> = step.collect();
+        write_step(call, id, |_, _| step).await?;
+    }
+    Ok(())
 }
 
 fn error_response(error: ApiError) -> AlterShareGroupOffsetsResponse {

@@ -7,7 +7,7 @@ pub(crate) mod selection;
 pub(crate) mod sessions;
 pub(crate) mod start_offsets;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::mem;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -19,8 +19,8 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::share_fetch_request::AcknowledgementBatch;
 use kafka_protocol::protocol::StrBytes;
 use straum_engine::{
-    Command, DeliveryRules, MAX_SHARE_MEMBER_BYTES, Offset, Outcome, ReadBudget, Rejection,
-    ShareAction, ShareCommand, SharePartition, ShareRanges, Transition, WriteBatch, partition_log,
+    Command, MAX_SHARE_MEMBER_BYTES, Offset, Outcome, ReadBudget, Rejection, ShareAction,
+    ShareCommand, SharePartition, ShareRanges, Transition, WriteBatch,
 };
 use straum_protocol::convert::lossless_cast;
 use straum_protocol::records::Decompressor;
@@ -32,36 +32,39 @@ use self::selection::{
     Allowance, Capacity, Proposed, Selection, Transitions, is_sparse, push_transition,
 };
 use self::sessions::{FINAL_EPOCH, INITIAL_EPOCH, ShareSession};
-use crate::api::call::{ApiCall, CloseConnection, PendingResponse, ResponseResult};
+use crate::api::call::{ApiCall, CloseConnection, PendingResponse, RequestContext, ResponseResult};
 use crate::api::errors::to_error_code;
-use crate::api::records::decompression::run_decompression;
+use crate::api::read::{NoRoom, keep_if_room};
 use crate::api::records::fetch::{MAX_FETCH_BYTES, MAX_WAIT, MIN_FETCH_BYTES};
 use crate::api::records::remote_prefetch;
-use crate::api::records::transactional_read::{
-    ABORTED_BYTES, RecordsAndAborted, TransactionalReadPlan,
-};
+use crate::api::records::transactional_read::{RecordsAndAborted, TransactionalReadPlan};
 use crate::api::throttle::Quota;
 use crate::api::write_batch::size_limited_write_batch;
 use crate::auth::authorizer::Authorizer;
 use crate::background::share_groups::{delivery_rules, in_flight_budget};
 use crate::broker::delayed_fetches::DelayedFetch;
 use crate::broker::handle::run_blocking;
+use crate::broker::work::run_decompression;
 use crate::broker::{Broker, WriteError};
-use crate::limits::memory::{BlockedOn, READ_THREAD_BYTES};
+use crate::limits::memory::READ_THREAD_BYTES;
 use crate::metadata::client_quotas::QuotaKind;
 use crate::metadata::group_configs::ShareSettings;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::topics::Topic;
-use crate::metrics::ShareEvent;
+use crate::metrics::{ShareEvent, TopicTraffic};
 
 /// The memory for each partition of a session while a request is served, in bytes.
 const PARTITION_BYTES: usize = 384;
 
-/// The memory for each acknowledgement type in a request, which may become a range, in bytes.
-const ACKNOWLEDGEMENT_BYTES: usize = 64;
+/// The partitions that a fetch is charged for beyond those of its session, to which an earlier
+/// request on the connection may be about to add.
+const SPARE_PARTITIONS: usize = 4;
 
-/// The number of acknowledgement types that take about as long to process as one partition.
-const ACKNOWLEDGEMENTS_PER_ELEMENT: usize = 100;
+/// The memory for each range that a fetch acquires, in its write and its response, in bytes.
+const RANGE_BYTES: usize = 128;
+
+/// Records are held this many times while they are read and selected.
+const READ_COPIES: usize = 3;
 
 /// Kafka's acknowledgement types.
 const ACKNOWLEDGE_GAP: i8 = 0;
@@ -69,9 +72,6 @@ const ACKNOWLEDGE_ACCEPT: i8 = 1;
 const ACKNOWLEDGE_RELEASE: i8 = 2;
 const ACKNOWLEDGE_REJECT: i8 = 3;
 const ACKNOWLEDGE_RENEW: i8 = 4;
-
-/// The number of partitions that one job examines.
-const MAX_PARTITIONS_PER_JOB: usize = 256;
 
 /// The maximum number of partitions that one fetch acquires records in.
 const MAX_CLAIMS: usize = 64;
@@ -91,6 +91,14 @@ const READ_MARGIN_BYTES: u64 = 32 * 1024;
 /// The factor by which that margin grows after each attempt that acquires nothing, as happens
 /// within a large aborted transaction.
 const READ_MARGIN_GROWTH: u64 = 8;
+
+/// Returns the memory for serving the partitions of a request's session, in bytes.
+pub(crate) fn session_bytes(call: &ApiCall) -> usize {
+    let ids = messages::peek_ids(call.body.clone()).filter(|_| messages::is_fetch(call));
+    let Some((group, member)) = ids else { return 0 };
+    let count = call.server.share_sessions.partition_count(call, group, member);
+    (count + SPARE_PARTITIONS) * PARTITION_BYTES
+}
 
 pub(crate) fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection> {
     let request = ShareRequest::decode(call)?;
@@ -177,6 +185,7 @@ fn count_offsets(transitions: &Transitions, predicate: impl Fn(Transition) -> bo
 #[derive(Debug)]
 struct Group {
     id: StrBytes,
+    context: RequestContext,
     settings: ShareSettings,
     read_margin_bytes: u64,
     /// What the request waits for if it acquires nothing.
@@ -191,6 +200,7 @@ type Turn = OwnedMutexGuard<Vec<Weak<Transitions>>>;
 struct Candidate {
     id: PartitionId,
     log: Box<str>,
+    traffic: Arc<TopicTraffic>,
     /// The number of its records that the request accepts, which frees capacity for others.
     accepted: u64,
 }
@@ -204,41 +214,110 @@ struct PlannedSelection {
 /// The result of one attempt to acquire records.
 struct Attempt {
     has_acquired: bool,
+    /// Set if the next attempt needs memory.
+    no_room: Option<NoRoom>,
     /// What to wait for before the next attempt.
     delayed: Arc<DelayedFetch>,
 }
 
-/// The partitions of a topic in which a group has no share-partition yet.
-struct MissingPartitions<'a> {
-    topic: &'a Topic,
-    ids: Vec<PartitionId>,
-}
-
 /// The records that a fetch has selected in a partition.
-struct Claim<'a> {
-    id: PartitionId,
-    topic: &'a Topic,
-    log: &'a str,
+struct Claim {
+    candidate: Arc<Candidate>,
     selection: Selection,
     turn: Turn,
 }
 
 /// A claim that is being written. Other fetches plan around it until it is dropped.
-struct Acquisition<'a> {
-    id: PartitionId,
-    topic: &'a Topic,
+struct Acquisition {
+    candidate: Arc<Candidate>,
     selection: Selection,
     transitions: Arc<Transitions>,
     _proposed: Arc<Proposed>,
 }
 
-impl<'a> Claim<'a> {
-    fn into_acquisition(self) -> (Acquisition<'a>, Turn) {
-        let Self { id, topic, mut selection, mut turn, .. } = self;
+impl Claim {
+    /// Ends the claim's turn.
+    fn into_acquisition(self) -> Acquisition {
+        let Self { candidate, mut selection, mut turn } = self;
         let transitions = Arc::new(mem::take(&mut selection.transitions));
         turn.push(Arc::downgrade(&transitions));
-        let proposed = Arc::clone(Turn::mutex(&turn));
-        (Acquisition { id, topic, selection, transitions, _proposed: proposed }, turn)
+        Acquisition { candidate, selection, transitions, _proposed: Arc::clone(Turn::mutex(&turn)) }
+    }
+}
+
+/// The claims of one attempt, and what is left for further claims.
+struct Claiming {
+    claims: Vec<Claim>,
+    allowance: Allowance,
+    /// The memory of the claims, in bytes.
+    memory_bytes: usize,
+    /// Set if claiming has stopped for lack of memory.
+    no_room: Option<NoRoom>,
+}
+
+impl Claiming {
+    fn is_complete(&self) -> bool {
+        self.allowance.is_spent() || self.claims.len() == MAX_CLAIMS || self.no_room.is_some()
+    }
+}
+
+/// The write of one attempt.
+struct Update {
+    group: Arc<Group>,
+    member: StrBytes,
+    session: Arc<ShareSession>,
+    acknowledgements: BTreeMap<PartitionId, Transitions>,
+    claims: Vec<Claim>,
+}
+
+/// What has been proposed of an [`Update`]. The commands are in the order of the fields.
+struct Proposal {
+    acknowledgements: BTreeMap<PartitionId, Transitions>,
+    acquisitions: Vec<Acquisition>,
+    /// The partitions whose acknowledgements were left out.
+    denied: Vec<(PartitionId, ResponseError)>,
+    /// Whether the connection and the session still want records.
+    is_wanted: bool,
+}
+
+impl Update {
+    /// Adds what is still authorized to `batch`. The turns end in this job, since the jobs of
+    /// different connections may be reordered.
+    fn build(mut self, broker: &Broker, batch: &mut WriteBatch) -> Proposal {
+        let group = &self.group;
+        let rules = delivery_rules(&group.settings);
+        let budget = in_flight_budget(broker.state_limit_bytes());
+        let push = |batch: &mut WriteBatch, log: &str, transitions: &Transitions| {
+            let mut buffer = Vec::new();
+            let ranges = ShareRanges::encode(transitions, &mut buffer);
+            let (member, session) = (&*self.member, self.session.id);
+            let action = ShareAction::Update { member, session, rules, budget, ranges };
+            batch.push(&Command::Share(ShareCommand { group: &group.id, log, action }));
+        };
+        let authorizer = group.context.authorizer(broker.image());
+        let group_access = authorizer.authorize_group(&group.id);
+        let authorize = |id| group_access.and_then(|()| find_partition(&authorizer, id));
+
+        let mut denied = Vec::new();
+        self.acknowledgements.retain(|id, transitions| {
+            let found = authorize(*id);
+            match found {
+                Ok((_, log)) => push(batch, log, transitions),
+                Err(error) => denied.push((*id, error)),
+            }
+            found.is_ok()
+        });
+        broker.engine().split_share_ranges(batch);
+
+        self.claims.retain(|claim| authorize(claim.candidate.id).is_ok());
+        let is_wanted = !group.context.connection_state.disconnected.initialized()
+            && self.claims.iter().all(|claim| self.session.begin_acquisition(claim.candidate.id));
+        let wanted = self.claims.into_iter().filter(|_| is_wanted);
+        let acquisitions: Vec<_> = wanted.map(Claim::into_acquisition).collect();
+        for Acquisition { candidate, transitions, .. } in &acquisitions {
+            push(batch, &candidate.log, transitions);
+        }
+        Proposal { acknowledgements: self.acknowledgements, acquisitions, denied, is_wanted }
     }
 }
 
@@ -290,14 +369,18 @@ impl Group {
         has_records
     }
 
-    /// Starts a selection and plans its read. Returns `None` if there is no share-partition.
+    /// Starts a selection and plans its read. Returns `None` if there is no share-partition, or the
+    /// client has lost its access.
     fn plan(
         &self,
         broker: &Broker,
-        Candidate { log, accepted, .. }: &Candidate,
+        Candidate { id, log, accepted, .. }: &Candidate,
         proposed: &[Arc<Transitions>],
         allowance: Allowance,
     ) -> Option<PlannedSelection> {
+        let authorizer = self.context.authorizer(broker.image());
+        authorizer.authorize_group(&self.id).ok()?;
+        find_partition(&authorizer, *id).ok()?;
         let engine = broker.engine();
         let readable = self.readable(broker, log);
         let share = engine.share_partition(&self.id, log)?;
@@ -375,16 +458,15 @@ impl<'a> Exchange<'a> {
 
     async fn respond(mut self) -> ResponseResult {
         let call = self.call;
-        let image = self.prepare().await?;
-        self.quota = self
-            .request
-            .limits
-            .and_then(|_| Quota::find(call, &image, QuotaKind::ConsumerByteRate));
+        self.prepare().await?;
         let mut limits = self.request.limits.unwrap_or_default();
-        let broker_limit = image.broker_configs().fetch_max_bytes().unwrap_or(i32::MAX);
-        limits.max_bytes =
-            limits.max_bytes.min(broker_limit.unsigned_abs().into()).min(MAX_FETCH_BYTES);
-        drop(image); // The request may wait long.
+        if self.request.limits.is_some() {
+            let image = call.server.broker.image();
+            self.quota = Quota::find(call, &image, QuotaKind::ConsumerByteRate);
+            let broker_limit = image.broker_configs().fetch_max_bytes().unwrap_or(i32::MAX);
+            limits.max_bytes =
+                limits.max_bytes.min(broker_limit.unsigned_abs().into()).min(MAX_FETCH_BYTES);
+        }
         if let Some(quota) = self.quota.as_ref().filter(|_| limits.max_records > 0) {
             limits.max_bytes = limits.max_bytes.min(quota.max_fetch_bytes());
             let last_bytes = self.session.last_charged_bytes.load(Ordering::Relaxed);
@@ -412,31 +494,26 @@ impl<'a> Exchange<'a> {
 
     /// Validates the acknowledgements, and confirms that the partitions that seem to be missing or
     /// forbidden are so.
-    async fn prepare(&mut self) -> Result<Arc<MetadataImage>, CloseConnection> {
+    async fn prepare(&mut self) -> Result<(), CloseConnection> {
         let call = self.call;
-        let count = self.session.partition_count();
-        let types: usize =
-            self.request.acknowledgements().map(|batch| batch.acknowledge_types.len()).sum();
-        call.reserve(count * PARTITION_BYTES + types * ACKNOWLEDGEMENT_BYTES).await?;
-        if call.expect_elements(count + types / ACKNOWLEDGEMENTS_PER_ELEMENT) {
-            tokio::task::yield_now().await;
-        }
         let wants_records = |limits: FetchLimits| limits.max_records > 0 && limits.max_bytes > 0;
         if self.request.limits.is_some_and(wants_records) && self.request.epoch != FINAL_EPOCH {
-            // Another connection may have added partitions since.
+            // The session may have grown since the request was charged.
+            let charged_count = call.scope.memory.elements_bytes() / PARTITION_BYTES;
+            let count = self.session.partition_count().min(charged_count);
             self.partitions = self.session.next_partitions(count);
         }
         let named = self.partitions.iter().chain(self.request.partitions.keys());
-        let image = call
-            .image_where(|authorizer| {
-                named.copied().all(|id| find_partition(authorizer, id).is_ok())
-            })
-            .await?;
+        call.image_where(|authorizer| {
+            named.copied().all(|id| find_partition(authorizer, id).is_ok())
+        })
+        .await?;
         // `latest` must be resolved now, even if other partitions have enough records for a while.
         if self.request.partitions.values().any(Vec::is_empty) {
-            self.initialize(&call.context.authorizer(&image)).await?;
+            self.initialize().await?;
         }
 
+        let image = call.server.broker.image();
         let settings = image.group_settings(&self.request.group).share;
         for (id, batches) in mem::take(&mut self.request.partitions) {
             if self.request.epoch == INITIAL_EPOCH || self.request.limits.is_none() {
@@ -459,7 +536,7 @@ impl<'a> Exchange<'a> {
                 Some(parsed) => _ = self.acknowledgements.insert(id, parsed),
             }
         }
-        Ok(image)
+        Ok(())
     }
 
     fn fail_acknowledgement(&mut self, id: PartitionId, error: ResponseError) {
@@ -471,19 +548,29 @@ impl<'a> Exchange<'a> {
     async fn serve(&mut self, limits: FetchLimits) -> Result<(), CloseConnection> {
         let deadline = self.received_at + Duration::from_millis(limits.max_wait_ms).min(MAX_WAIT);
         let call = self.call;
-        let memory_bytes = self.call.scope.memory.bytes();
-        let connection = &call.context.connection_state;
+        let memory = &call.scope.memory;
         let started_at = Instant::now();
         loop {
-            let Attempt { has_acquired, delayed } = self.attempt(limits).await?;
+            let Attempt { has_acquired, no_room, delayed } = self.attempt(limits).await?;
             if has_acquired {
                 self.session.rotate();
                 return Ok(());
             }
-            call.scope.memory.resize(memory_bytes);
+            memory.settle_response(0);
             let can_acquire = limits.max_records > 0 && !self.partitions.is_empty();
             let may_retry = Instant::now() < deadline.max(started_at + RETRY_TIME);
-            if !self.acknowledgements.is_empty() || self.should_retry && may_retry {
+            if !self.acknowledgements.is_empty() {
+                continue;
+            }
+            if let Some(NoRoom { bytes }) = no_room.filter(|_| can_acquire && may_retry) {
+                // A timeout must not close the connection, which would cost its records a delivery.
+                if !self.wait_for(memory.wait_for_response(bytes)).await {
+                    return Ok(());
+                }
+                self.has_waited = true;
+                continue;
+            }
+            if self.should_retry && may_retry {
                 continue;
             }
             let has_failed = |partition: &PartitionResponse| {
@@ -494,19 +581,23 @@ impl<'a> Exchange<'a> {
                 return Ok(());
             }
 
-            let account = call.scope.memory.account();
-            let _blocked = account.blocked(BlockedOn::LongPoll);
             let is_woken = tokio::select! {
-                woken = timeout_at(deadline, delayed.wait()) => woken.is_ok(),
-                () = connection.disconnected.wait() => false,
-                () = account.interrupted() => false,
-                () = call.server.wait_for_shutdown() => false,
+                is_woken = self.wait_for(timeout_at(deadline, delayed.wait())) => is_woken,
+                () = memory.account().wait_until_starving_requests() => false,
             };
-            call.scope.authorization.restart_grace_period();
             if !is_woken || Instant::now() >= deadline {
                 return Ok(());
             }
             self.has_waited = true;
+        }
+    }
+
+    /// Returns whether `event` succeeds before the client disconnects or the broker stops.
+    async fn wait_for<T, E>(&self, event: impl Future<Output = Result<T, E>>) -> bool {
+        tokio::select! {
+            result = event => result.is_ok(),
+            () = self.call.context.connection_state.disconnected.wait() => false,
+            () = self.call.server.wait_for_shutdown() => false,
         }
     }
 
@@ -518,12 +609,15 @@ impl<'a> Exchange<'a> {
             Some(Arc::clone(&self.session.acknowledging).lock_owned().await)
         };
         let call = self.call;
-        let image = self.call.fresh_image().await?;
-        let id = self.request.group.clone();
-        let authorizer = call.context.authorizer(&image);
-        let settings = image.group_settings(&id).share;
+        let mut batch = size_limited_write_batch();
+        let (settings, candidates) = {
+            let image = call.fresh_image().await?;
+            image.require_group_configs(&mut batch, &self.request.group);
+            (image.group_settings(&self.request.group).share, self.find_candidates(&image))
+        };
         let group = Arc::new(Group {
-            id,
+            id: self.request.group.clone(),
+            context: call.context.clone(),
             settings,
             read_margin_bytes: self.read_margin_bytes,
             delayed: DelayedFetch::new(),
@@ -531,43 +625,17 @@ impl<'a> Exchange<'a> {
         self.response.lock_duration_ms = group.settings.lock_duration_ms;
         self.should_retry = false;
 
-        let mut candidates = VecDeque::new();
-        let group_access = authorizer.authorize_group(&group.id);
-        for id in self.partitions.clone() {
-            match group_access.and_then(|()| find_partition(&authorizer, id)) {
-                Ok((_, log)) => {
-                    let accepted = self.acknowledgements.get(&id);
-                    let accepted = accepted.map_or(0, |transitions| {
-                        count_offsets(transitions, |transition| transition == Transition::Accept)
-                    });
-                    candidates.push_back(Candidate { id, log: log.into(), accepted });
-                }
-                Err(ResponseError::GroupAuthorizationFailed) => self.partitions.clear(),
-                Err(error) => self.partition(id).fetch_error_code = error.code(),
-            }
-        }
-
-        let portion_bytes = (call.scope.memory.fair_share_bytes() / 4).max(MIN_FETCH_BYTES);
+        let candidates = self.examine(&group, candidates).await?;
+        let spare_bytes = call.scope.memory.account().spare_response_bytes() / READ_COPIES;
         let allowance = Allowance {
             records: limits.max_records,
-            bytes: limits.max_bytes.min(portion_bytes as u64),
+            bytes: limits.max_bytes.min(spare_bytes.max(MIN_FETCH_BYTES) as u64),
             is_exact: limits.is_exact,
             is_unused: true,
             delivery_limit: group.settings.delivery_limit,
         };
-        let mut claims = self.claim_records(&authorizer, &group, candidates, allowance).await?;
-        if !claims.is_empty() {
-            // Claiming may have waited, and then read records that were produced after a
-            // revocation.
-            let image = call.fresh_image().await?;
-            let authorizer = call.context.authorizer(&image);
-            if authorizer.authorize_group(&group.id).is_err()
-                || claims.iter().any(|claim| find_partition(&authorizer, claim.id).is_err())
-            {
-                claims.clear();
-                self.should_retry = true;
-            }
-        }
+        let Claiming { mut claims, no_room, .. } =
+            self.claim_records(&group, candidates, allowance).await?;
         if let Err(throttle_time_ms) = self.charge_quota(&claims) {
             self.response.throttle_time_ms = throttle_time_ms;
             claims.clear();
@@ -577,15 +645,64 @@ impl<'a> Exchange<'a> {
             self.read_margin_bytes = self.read_margin_bytes.saturating_mul(READ_MARGIN_GROWTH);
         }
 
-        let has_acquired = self.write(&image, &group, claims, acknowledging).await?;
+        let has_acquired = self.write(batch, &group, claims, acknowledging).await?;
         self.partitions =
             self.partitions.iter().copied().filter(|id| !self.has_failed(*id)).collect();
-        Ok(Attempt { has_acquired, delayed: Arc::clone(&group.delayed) })
+        Ok(Attempt { has_acquired, no_room, delayed: Arc::clone(&group.delayed) })
+    }
+
+    /// Returns the partitions that the client may fetch from, and fails the others.
+    fn find_candidates(&mut self, image: &MetadataImage) -> Vec<Candidate> {
+        let authorizer = self.call.context.authorizer(image);
+        if authorizer.authorize_group(&self.request.group).is_err() {
+            self.partitions.clear();
+        }
+        let mut candidates = Vec::new();
+        for id in self.partitions.clone() {
+            match find_partition(&authorizer, id) {
+                Ok((topic, log)) => {
+                    let accepted = self.acknowledgements.get(&id).map_or(0, |transitions| {
+                        count_offsets(transitions, |transition| transition == Transition::Accept)
+                    });
+                    let traffic = Arc::clone(&topic.traffic);
+                    candidates.push(Candidate { id, log: log.into(), traffic, accepted });
+                }
+                Err(error) => self.partition(id).fetch_error_code = error.code(),
+            }
+        }
+        candidates
+    }
+
+    /// Returns the candidates that may have records, after creating their share-partitions.
+    async fn examine(
+        &mut self,
+        group: &Arc<Group>,
+        mut candidates: Vec<Candidate>,
+    ) -> Result<Vec<Candidate>, CloseConnection> {
+        if candidates.is_empty() {
+            return Ok(candidates);
+        }
+        let group = Arc::clone(group);
+        let examined = self.call.server.broker.read_local(move |broker| {
+            candidates.retain(|candidate| group.examine(broker, candidate));
+            let is_any_missing = candidates.iter().any(|candidate| {
+                broker.engine().share_partition(&group.id, &candidate.log).is_none()
+            });
+            (candidates, is_any_missing)
+        });
+        let (candidates, is_any_missing) = examined.await?;
+        if is_any_missing && self.has_waited {
+            // A pending poll must not bring back what an administrator has just deleted.
+            self.partitions.clear();
+        } else if is_any_missing {
+            self.initialize().await?;
+        }
+        Ok(candidates)
     }
 
     /// Charges the first claims to the quota before they are written, so that concurrent fetches
     /// take turns. The error is the throttle time.
-    fn charge_quota(&mut self, claims: &[Claim<'_>]) -> Result<(), i32> {
+    fn charge_quota(&mut self, claims: &[Claim]) -> Result<(), i32> {
         let bytes = claims.iter().map(|claim| claim.selection.batches.len() as u64).sum();
         if let Some(quota) = self.quota.as_ref().filter(|_| bytes > 0 && self.charged_bytes == 0) {
             quota.admit_fetch(bytes)?;
@@ -596,105 +713,96 @@ impl<'a> Exchange<'a> {
 
     /// Selects records in one partition after another. A partition that another fetch is reading is
     /// waited for only if there is nothing else, so no fetch waits while it holds a turn.
-    async fn claim_records<'i>(
+    async fn claim_records(
         &mut self,
-        authorizer: &Authorizer<'i>,
         group: &Arc<Group>,
-        mut candidates: VecDeque<Candidate>,
-        mut allowance: Allowance,
-    ) -> Result<Vec<Claim<'i>>, CloseConnection> {
-        let server = &self.call.server;
-        let mut claims = Vec::new();
+        candidates: Vec<Candidate>,
+        allowance: Allowance,
+    ) -> Result<Claiming, CloseConnection> {
+        let mut claiming =
+            Claiming { claims: Vec::new(), allowance, memory_bytes: 0, no_room: None };
         let mut busy = Vec::new();
-        while !candidates.is_empty() && !allowance.is_spent() && claims.len() < MAX_CLAIMS {
-            let count = candidates.len().min(MAX_PARTITIONS_PER_JOB);
-            let mut slice: Vec<_> = candidates.drain(..count).collect();
-            let job_group = Arc::clone(group);
-            let examined = server.broker.read_local(move |broker| {
-                slice.retain(|candidate| job_group.examine(broker, candidate));
-                slice
-            });
-            for candidate in examined.await? {
-                if allowance.is_spent() || claims.len() == MAX_CLAIMS {
-                    break;
-                }
-                let proposed = server.share_acquisitions.get(&group.id, candidate.id);
-                match Arc::clone(&proposed).try_lock_owned() {
-                    Ok(turn) => claims.extend(
-                        self.claim(authorizer, group, candidate, turn, &mut allowance).await?,
-                    ),
-                    Err(_) => busy.push((candidate, proposed)),
-                }
+        for candidate in candidates {
+            if claiming.is_complete() {
+                break;
+            }
+            let proposed = self.call.server.share_acquisitions.get(&group.id, candidate.id);
+            match Arc::clone(&proposed).try_lock_owned() {
+                Ok(turn) => self.claim(group, candidate, turn, &mut claiming).await?,
+                Err(_) => busy.push((candidate, proposed)),
             }
         }
         for (candidate, proposed) in busy {
-            if !claims.is_empty() {
+            if !claiming.claims.is_empty() || claiming.no_room.is_some() {
                 break;
             }
             let Ok(turn) = timeout(MAX_TURN_WAIT, Proposed::lock_owned(proposed)).await else {
                 self.should_retry = true;
                 break;
             };
-            claims.extend(self.claim(authorizer, group, candidate, turn, &mut allowance).await?);
+            self.claim(group, candidate, turn, &mut claiming).await?;
         }
-        Ok(claims)
+        self.call.scope.memory.settle_response(claiming.memory_bytes);
+        Ok(claiming)
     }
 
-    /// Reads a partition and selects its records. Returns `None` if that changes nothing.
-    async fn claim<'i>(
+    /// Reads a partition and selects its records. Adds a claim, unless that would change nothing.
+    async fn claim(
         &mut self,
-        authorizer: &Authorizer<'i>,
         group: &Arc<Group>,
         candidate: Candidate,
         mut turn: Turn,
-        allowance: &mut Allowance,
-    ) -> Result<Option<Claim<'i>>, CloseConnection> {
+        claiming: &mut Claiming,
+    ) -> Result<(), CloseConnection> {
         let call = self.call;
-        let id = candidate.id;
         // Clients discard the records of a partition that has an error.
-        let found = find_partition(authorizer, id).ok().filter(|_| !self.has_failed(id));
-        let Some((topic, log)) = found else { return Ok(None) };
+        if self.has_failed(candidate.id) {
+            return Ok(());
+        }
         turn.retain(|transitions| transitions.strong_count() > 0);
         let proposed: Vec<_> = turn.iter().filter_map(Weak::upgrade).collect();
+        let candidate = Arc::new(candidate);
+        let job_candidate = Arc::clone(&candidate);
         let job_group = Arc::clone(group);
-        let remaining = *allowance;
-        let memory = &call.scope.memory;
-        let held_bytes = call.scope.memory.bytes();
-        let plan = move |broker: &Broker| job_group.plan(broker, &candidate, &proposed, remaining);
-        let planned = call
-            .plan_read(&call.scope, plan, |planned| planned.read.as_ref().map_or(0, read_bytes));
+        let Claiming { allowance, memory_bytes, .. } = *claiming;
+        let planned = call.server.broker.read_local(move |broker| {
+            let planned = job_group.plan(broker, &job_candidate, &proposed, allowance);
+            let read = planned.as_ref().and_then(|planned| planned.read.as_ref());
+            let Some(bytes) = read.map(read_bytes) else { return Ok(planned) };
+            keep_if_room(&job_group.context.scope.memory, planned, memory_bytes + bytes)
+        });
 
         let selected = match planned.await? {
-            Some(PlannedSelection { selection, read: None }) => Ok(selection),
-            Some(PlannedSelection { selection, read: Some(read) }) => {
+            Ok(Some(PlannedSelection { selection, read: None })) => Ok(selection),
+            Ok(Some(PlannedSelection { selection, read: Some(read) })) => {
                 // If the read leads to no acquisition, then records were skipped or the partition
                 // has changed, and another attempt may find records.
                 self.should_retry = true;
-                read_and_select(call, topic, log, selection, read, held_bytes).await?
+                read_and_select(call, &candidate, selection, read).await?
             }
-            // A pending poll must not bring back what an administrator has just deleted.
-            None if self.has_waited => {
-                self.partitions.clear();
-                return Ok(None);
+            Ok(None) => {
+                self.should_retry |= !self.partitions.is_empty();
+                return Ok(());
             }
-            None => {
-                drop(turn);
-                self.should_retry = true;
-                self.initialize(authorizer).await?;
-                return Ok(None);
+            Err(no_room) => {
+                claiming.no_room = Some(no_room);
+                return Ok(());
             }
         };
-        let selected = selected.map_err(|error| self.partition(id).fetch_error_code = error.code());
-        let Ok(mut selection) = selected else { return Ok(None) };
+        let fail =
+            |error: ResponseError| self.partition(candidate.id).fetch_error_code = error.code();
+        let Ok(mut selection) = selected.map_err(fail) else { return Ok(()) };
         selection.finish();
-        *allowance = selection.allowance;
+        claiming.allowance = selection.allowance;
         if selection.transitions.is_empty() {
-            return Ok(None);
+            return Ok(());
         }
-        // The claim's command repeats the group id, of which there are three copies: one is kept,
-        // one proposed and one journaled.
-        memory.resize(memory.bytes() + 3 * group.id.len());
-        Ok(Some(Claim { id, topic, log, selection, turn }))
+        // The claim's command repeats the group id, which is both proposed and journaled.
+        claiming.memory_bytes += selection.batches.capacity()
+            + selection.transitions.len() * RANGE_BYTES
+            + 2 * group.id.len();
+        claiming.claims.push(Claim { candidate, selection, turn });
+        Ok(())
     }
 
     fn has_failed(&self, id: PartitionId) -> bool {
@@ -702,28 +810,27 @@ impl<'a> Exchange<'a> {
     }
 
     /// Creates the share-partitions that are missing. A failure affects only those partitions.
-    async fn initialize(&mut self, authorizer: &Authorizer<'_>) -> Result<(), CloseConnection> {
-        let mut missing: BTreeMap<_, MissingPartitions<'_>> = BTreeMap::new();
-        for slice in self.partitions.chunks(MAX_PARTITIONS_PER_JOB) {
-            let group = self.request.group.clone();
-            let mut ids = slice.to_vec();
-            let found = self.call.server.broker.read_local(move |broker| {
-                ids.retain(|(topic, index)| {
-                    let log = partition_log(topic.as_u128(), index.cast_unsigned());
-                    broker.engine().share_partition(&group, &log).is_none()
-                });
-                ids
-            });
-            for id in found.await?.into_iter().filter(|id| !self.has_failed(*id)) {
-                let Ok((topic, _)) = find_partition(authorizer, id) else { continue };
-                let none = MissingPartitions { topic, ids: Vec::new() };
-                missing.entry(topic.id).or_insert(none).ids.push(id);
-            }
-        }
+    async fn initialize(&mut self) -> Result<(), CloseConnection> {
         let call = self.call;
+        let group = self.request.group.clone();
+        let mut ids = self.partitions.clone();
+        ids.retain(|id| !self.has_failed(*id));
+        let context = call.context.clone();
+        let missing = call.server.broker.read_local(move |broker| {
+            let authorizer = context.authorizer(broker.image());
+            let mut by_topic = BTreeMap::<_, Vec<_>>::new();
+            for id in ids {
+                if let Ok((topic, log)) = find_partition(&authorizer, id)
+                    && broker.engine().share_partition(&group, log).is_none()
+                {
+                    by_topic.entry(topic.id).or_default().push(id);
+                }
+            }
+            by_topic
+        });
         let group = &self.request.group.clone();
-        let started = missing.into_values().map(|MissingPartitions { topic, ids }| {
-            start_offsets::initialize(call, group, topic).map(|result| (ids, result))
+        let started = missing.await?.into_iter().map(|(topic_id, ids)| {
+            start_offsets::initialize(call, group, topic_id).map(|result| (ids, result))
         });
         let mut started =
             stream::iter(started).buffer_unordered(start_offsets::CONCURRENCY).boxed();
@@ -736,80 +843,50 @@ impl<'a> Exchange<'a> {
         Ok(())
     }
 
-    fn push_update(
-        &self,
-        batch: &mut WriteBatch,
-        log: &str,
-        rules: DeliveryRules,
-        transitions: &Transitions,
-    ) {
-        let ShareRequest { group, member, .. } = &self.request;
-        let mut buffer = Vec::new();
-        let ranges = ShareRanges::encode(transitions, &mut buffer);
-        let budget = in_flight_budget(self.call.server.broker.memory().state_bytes as u64);
-        let action =
-            ShareAction::Update { member, session: self.session.id, rules, budget, ranges };
-        batch.push(&Command::Share(ShareCommand { group, log, action }));
-    }
-
-    /// Writes the pending acknowledgements and the claims, and adds the results to the response.
-    /// Returns whether any record was acquired.
+    /// Writes the pending acknowledgements and the claims, on the conditions that `batch` has, and
+    /// adds the results to the response. Returns whether any record was acquired.
     async fn write(
         &mut self,
-        image: &MetadataImage,
-        group: &Group,
-        claims: Vec<Claim<'_>>,
+        mut batch: WriteBatch,
+        group: &Arc<Group>,
+        claims: Vec<Claim>,
         acknowledging: Option<OwnedMutexGuard<()>>,
     ) -> Result<bool, CloseConnection> {
         let call = self.call;
-        let rules = delivery_rules(&group.settings);
-        let authorizer = call.context.authorizer(image);
-        let mut batch = size_limited_write_batch();
-        image.require_group_configs(&mut batch, &group.id);
-        for (id, transitions) in mem::take(&mut self.acknowledgements) {
-            match find_partition(&authorizer, id) {
-                Ok((_, log)) => {
-                    self.push_update(&mut batch, log, rules, &transitions);
-                    self.acknowledgements.insert(id, transitions);
-                }
-                Err(error) => self.fail_acknowledgement(id, error),
-            }
-        }
-        if batch.is_empty() && claims.is_empty() {
+        if self.acknowledgements.is_empty() && claims.is_empty() {
             if self.should_retry {
                 sleep(RETRY_PAUSE).await;
             }
             return Ok(false);
         }
 
-        let mut updates = WriteBatch::default();
-        for claim in &claims {
-            self.push_update(&mut updates, claim.log, rules, &claim.selection.transitions);
-        }
-        let ids: Vec<_> = claims.iter().map(|claim| claim.id).collect();
-        let (acquisitions, turns): (Vec<_>, Vec<_>) =
-            claims.into_iter().map(Claim::into_acquisition).unzip();
-        let session = Arc::clone(&self.session);
-        let connection = Arc::clone(&call.context.connection_state);
-        // The turns end in the job, since the jobs of different connections may be reordered.
+        let has_claims = !claims.is_empty();
+        let update = Update {
+            group: Arc::clone(group),
+            member: self.request.member.clone(),
+            session: Arc::clone(&self.session),
+            acknowledgements: mem::take(&mut self.acknowledgements),
+            claims,
+        };
         let written = call.server.broker.propose_with(move |broker| {
-            let is_wanted = !connection.disconnected.initialized()
-                && ids.into_iter().all(|id| session.begin_acquisition(id));
-            drop(turns);
-            broker.engine().split_share_ranges(&mut batch);
-            batch.extend(updates.commands().filter(|_| is_wanted));
-            (batch, (is_wanted, acknowledging))
+            let proposal = update.build(broker, &mut batch);
+            (batch, (proposal, acknowledging))
         });
-        let ((is_wanted, _), result) = written.await?;
+        let ((proposal, _), result) = written.await?;
+        let Proposal { acknowledgements, acquisitions, denied, is_wanted } = proposal;
+        self.acknowledgements = acknowledgements;
+        for (id, error) in denied {
+            self.fail_acknowledgement(id, error);
+        }
         if !is_wanted {
             self.partitions.clear();
         }
-        self.should_retry = is_wanted && (self.should_retry || !acquisitions.is_empty());
+        self.should_retry = is_wanted && (self.should_retry || has_claims);
 
         let mut outcomes = match result {
             Ok(outcomes) => outcomes.into_iter(),
             Err(error) => {
-                let claimed = acquisitions.iter().map(|acquisition| acquisition.id);
+                let claimed = acquisitions.iter().map(|acquisition| acquisition.candidate.id);
                 return self.handle_write_error(&error, claimed).map(|()| false);
             }
         };
@@ -891,17 +968,17 @@ impl<'a> Exchange<'a> {
     }
 
     /// Adds the records of a successful claim to the response. Returns whether there are any.
-    fn deliver(&mut self, acquisition: Acquisition<'_>) -> bool {
-        let Acquisition { id, topic, selection, transitions, .. } = acquisition;
+    fn deliver(&mut self, acquisition: Acquisition) -> bool {
+        let Acquisition { candidate, selection, transitions, .. } = acquisition;
         let count = count_offsets(&transitions, |transition| transition != Transition::Skip);
         self.call.server.metrics.record_share_event(ShareEvent::Deleted, selection.deleted);
         self.call.server.metrics.record_share_event(ShareEvent::Acquired, count);
-        topic.traffic.fetched.add(selection.batches.len(), count);
+        candidate.traffic.fetched.add(selection.batches.len(), count);
         let acquired = transitions.iter().filter_map(|(offsets, transition)| match transition {
             Transition::Acquire(deliveries) => Some((offsets.clone(), deliveries + 1)),
             _ => None,
         });
-        let partition = self.partition(id);
+        let partition = self.partition(candidate.id);
         partition.records = selection.batches.freeze();
         partition.acquired = acquired.collect();
         count > 0
@@ -910,22 +987,19 @@ impl<'a> Exchange<'a> {
 
 /// Returns the memory that [`read_and_select`] needs, in bytes.
 fn read_bytes(read: &TransactionalReadPlan) -> usize {
-    let bytes = 3 * read.records.size_bytes().max(read.records.max_excess_bytes());
+    let records_bytes: usize =
+        lossless_cast(read.records.size_bytes().max(read.records.max_excess_bytes()));
     let thread_bytes = usize::from(read.is_remote()) * READ_THREAD_BYTES;
-    lossless_cast::<_, usize>(bytes) + read.search_bytes() + thread_bytes
+    READ_COPIES * records_bytes + read.search_bytes() + thread_bytes
 }
 
-/// Runs a planned read, on a blocking thread if it needs I/O, and completes the selection. The
-/// request then has the memory of the selection, and the `held_bytes` that it had before the plan.
+/// Runs a planned read, on a blocking thread if it needs I/O, and completes the selection.
 async fn read_and_select(
     call: &ApiCall,
-    topic: &Topic,
-    log: &str,
+    candidate: &Candidate,
     selection: Selection,
     read: TransactionalReadPlan,
-    held_bytes: usize,
 ) -> Result<Result<Selection, ResponseError>, CloseConnection> {
-    let memory = &call.scope.memory;
     let is_remote = read.is_remote();
     let needs_io = read.needs_io();
     let scope = Arc::clone(&call.scope);
@@ -933,32 +1007,25 @@ async fn read_and_select(
     let fetched = if needs_io { run_blocking(fetch).await? } else { fetch() };
     let RecordsAndAborted { records: payloads, aborted } = match fetched {
         Ok(Some(fetched)) => fetched,
-        Ok(None) => {
-            memory.resize(held_bytes);
-            return Ok(Ok(selection)); // The next attempt may find memory.
-        }
+        Ok(None) => return Ok(Ok(selection)), // The next attempt may find memory.
         Err(error) => {
             call.server.broker.health().report_corruption(&error);
-            tracing::error!(topic = &*topic.name, %error, "failed to read records");
+            let image = call.server.broker.image();
+            let topic = image.topic_by_id(candidate.id.0).map(|topic| &*topic.name);
+            tracing::error!(topic, %error, "failed to read records");
             return Ok(Err(ResponseError::KafkaStorageError));
         }
     };
     if let Some(next) = payloads.next_offset().filter(|_| is_remote) {
-        remote_prefetch::prefetch(call, log.into(), next);
+        remote_prefetch::prefetch(call, candidate.log.clone(), next);
     }
-    let selection = if payloads.iter().any(|stored| is_sparse(&stored)) {
-        // The estimate may have been most of what one request can have.
-        let read_bytes: usize = payloads.iter().map(|stored| stored.bytes.len()).sum();
-        let aborted_bytes = aborted.len() * ABORTED_BYTES;
-        memory.resize(memory.bytes().min(held_bytes + 2 * read_bytes + aborted_bytes));
-        let select = move |decompressor: &_| {
-            selection.clone().select(&payloads, aborted.clone(), decompressor)
-        };
-        run_decompression(memory, 0, select).await?
-    } else {
-        selection.select(&payloads, aborted, &Decompressor::new(0))
+    let sparse_sizes = payloads.iter().filter(is_sparse).map(|stored| stored.bytes.len());
+    let Some(largest_bytes) = sparse_sizes.max() else {
+        return Ok(Ok(selection.select(&payloads, aborted, &Decompressor::new(0))));
     };
-    let ranges_bytes = selection.transitions.len() * 2 * ACKNOWLEDGEMENT_BYTES;
-    memory.resize(held_bytes + selection.batches.capacity() + ranges_bytes);
-    Ok(Ok(selection))
+    let select = move |decompressor: &Decompressor| {
+        selection.clone().select(&payloads, aborted.clone(), decompressor)
+    };
+    let account = call.scope.memory.account();
+    Ok(Ok(run_decompression(account.pools(), account.client(), largest_bytes, select).await?))
 }

@@ -7,7 +7,8 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{GroupId, ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse};
 use straum_protocol::consumer_protocol::MAX_TOPIC_NAMES;
 
-use crate::api::call::{CoordinatorRequest, RequestContext};
+use crate::api::call::RequestContext;
+use crate::api::coordinator::{CoordinatorRequest, Reply, ReplyResult};
 use crate::api::errors::ApiError;
 use crate::api::wire::to_wire_message;
 use crate::broker::coordination::{CoordinatorContext, GroupContext};
@@ -23,11 +24,11 @@ pub(crate) fn handle(
     coordinator: &mut CoordinatorContext<'_>,
     request: &Arc<ShareGroupHeartbeatRequest>,
     context: &RequestContext,
-) -> Result<ShareGroupHeartbeatResponse, ResponseError> {
+) -> ReplyResult<ShareGroupHeartbeatRequest> {
     let response = heartbeat(&mut coordinator.group(&request.group_id)?, request, context);
-    Ok(response.unwrap_or_else(|ApiError { error, reason }| {
+    Ok(Reply::Ready(response.unwrap_or_else(|ApiError { error, reason }| {
         request.error_response(error).with_error_message(Some(to_wire_message(&reason)))
-    }))
+    })))
 }
 
 fn heartbeat(

@@ -1,58 +1,48 @@
 //! What `AlterShareGroupOffsets` and `DeleteShareGroupOffsets` have in common. They change the
-//! share-partitions of an empty group in steps, each of which is one short job and one write batch.
-//! A change of up to 1,000 partitions is therefore atomic.
-
-use std::sync::Arc;
+//! share-partitions of an empty group in steps, each of which is one write batch. With an ordinary
+//! group id, a change of up to 20,000 partitions is therefore atomic.
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::GroupId;
 use straum_engine::{Command, ShareAction, ShareCommand, WriteBatch};
 
 use super::share_group_heartbeat::not_a_share_group;
-use crate::api::call::{ApiCall, with_coordinator_timeout};
+use crate::api::call::{ApiCall, RequestContext};
+use crate::api::coordinator::with_coordinator_timeout;
 use crate::api::errors::ApiError;
-use crate::api::groups::validate_group_id;
+use crate::api::groups::{command_bytes, coordinator_barrier, validate_group_id};
+use crate::api::write_batch::MAX_WRITE_BATCH_BYTES;
 use crate::broker::coordination::GroupContext;
 use crate::groups::AnyGroup;
-use crate::metadata::image::MetadataImage;
-
-/// The number of share-partitions that one job changes.
-const STEP_ITEMS: usize = 1_000;
-
-/// A share-partition counts once more for each this many bytes of its group id, which its command
-/// repeats.
-const GROUP_ID_BYTES_PER_ITEM: usize = 256;
 
 /// The change of a group's share-partition in one log.
-#[derive(Clone)]
 pub(crate) struct Change {
     pub(crate) log: String,
     pub(crate) action: ShareAction<'static>,
 }
 
-/// Authorizes a request, and checks that its group is an empty share group. If `may_create`, a
-/// group that does not exist is created, durably. Returns an image that is up to date.
-pub(crate) async fn prepare_group(
+/// Authorizes a request, checks that its group is an empty share group, and returns what `plan`
+/// derives from the up-to-date state. If `may_create`, a missing group is created, durably.
+pub(crate) async fn prepare_group<T: Send + 'static>(
     call: &ApiCall,
     id: &GroupId,
     may_create: bool,
-) -> Result<Arc<MetadataImage>, ApiError> {
-    let barrier =
-        async { call.read_barrier().await.map_err(|_| ResponseError::CoordinatorNotAvailable) };
-    let image = with_coordinator_timeout(barrier).await?;
-    let authorized = call.context.authorizer(&image).authorize_group(id);
-    authorized.and_then(|()| validate_group_id(id))?;
+    plan: impl FnOnce(&GroupContext<'_>, &RequestContext) -> T + Send + 'static,
+) -> Result<T, ApiError> {
+    coordinator_barrier(call).await?;
     let id = id.clone();
-    let client = call.context.client_info();
+    let context = call.context.clone();
     let prepared = call.server.broker.run_in_coordinator(move |coordinator| {
+        context.authorizer(coordinator.broker().image()).authorize_group(&id)?;
+        validate_group_id(&id)?;
         let group = coordinator.group(&id)?;
         if may_create && !group.exists(&id) {
-            group.groups.create_share_group(&id, &client, group.now)?;
+            group.groups.create_share_group(&id, &context.client_info(), group.now)?;
         }
-        require_empty_share_group(&group, &id)
+        require_empty_share_group(&group, &id)?;
+        Ok(plan(&group, &context))
     });
-    with_coordinator_timeout(prepared).await??;
-    Ok(image)
+    with_coordinator_timeout(prepared).await?
 }
 
 fn require_empty_share_group(group: &GroupContext<'_>, id: &GroupId) -> Result<(), ApiError> {
@@ -65,39 +55,37 @@ fn require_empty_share_group(group: &GroupContext<'_>, id: &GroupId) -> Result<(
     }
 }
 
-/// Makes changes durable, in order. Stops if a member joins the group.
-pub(crate) async fn write_changes(
+/// Returns the number of changes that fit in one step.
+pub(crate) fn changes_per_step(id: &GroupId) -> usize {
+    MAX_WRITE_BATCH_BYTES.div_ceil(command_bytes(id))
+}
+
+/// Makes the changes that `select` returns durable, and returns their number. Fails if a member has
+/// joined the group.
+pub(crate) async fn write_step(
     call: &ApiCall,
     id: &GroupId,
-    changes: &[Change],
-) -> Result<(), ApiError> {
-    let weight = 1 + id.len() / GROUP_ID_BYTES_PER_ITEM;
-    for step in changes.chunks(STEP_ITEMS.div_ceil(weight)) {
-        // The caller keeps a metadata image in memory while this step waits.
-        let may_wait = call.server.limits.memory.check_may_wait();
-        may_wait.map_err(|_| ApiError::from(ResponseError::CoordinatorNotAvailable))?;
-        let id = id.clone();
-        let step = step.to_vec();
-        let context = call.context.clone();
-        let proposed = call.server.broker.run_in_coordinator(move |coordinator| {
-            let mut group = coordinator.group(&id)?;
-            // The request may have waited long since it was authorized.
-            let authorizer = context.authorizer(group.image);
-            authorizer.authorize_group(&id)?;
-            let partitions =
-                step.iter().filter_map(|change| group.image.partition_for_log(&change.log));
-            for (topic, _) in partitions {
-                authorizer.authorize_topic(&topic.name)?;
-            }
-            require_empty_share_group(&group, &id)?;
-            let commands = step.iter().map(|Change { log, action }| {
-                Command::Share(ShareCommand { group: &id, log, action: *action })
-            });
-            let batch: WriteBatch = commands.collect();
-            Ok::<_, ApiError>(group.propose(batch))
+    select: impl FnOnce(&GroupContext<'_>, &GroupId) -> Vec<Change> + Send + 'static,
+) -> Result<usize, ApiError> {
+    let id = id.clone();
+    let context = call.context.clone();
+    let proposed = call.server.broker.run_in_coordinator(move |coordinator| {
+        let mut group = coordinator.group(&id)?;
+        let authorizer = context.authorizer(group.image);
+        authorizer.authorize_group(&id)?;
+        let step = select(&group, &id);
+        let partitions =
+            step.iter().filter_map(|change| group.image.partition_for_log(&change.log));
+        for (topic, _) in partitions {
+            authorizer.authorize_topic(&topic.name)?;
+        }
+        require_empty_share_group(&group, &id)?;
+        let commands = step.iter().map(|Change { log, action }| {
+            Command::Share(ShareCommand { group: &id, log, action: *action })
         });
-        let written = with_coordinator_timeout(proposed).await??;
-        with_coordinator_timeout(written).await?;
-    }
-    Ok(())
+        let batch: WriteBatch = commands.collect();
+        Ok::<_, ApiError>(group.propose(batch))
+    });
+    let written = with_coordinator_timeout(proposed).await??;
+    Ok(with_coordinator_timeout(written).await?.len())
 }

@@ -8,13 +8,13 @@ use kafka_protocol::messages::delete_records_request::DeleteRecordsPartition;
 use kafka_protocol::messages::delete_records_response::{
     DeleteRecordsPartitionResult, DeleteRecordsTopicResult,
 };
-use kafka_protocol::messages::{DeleteRecordsRequest, DeleteRecordsResponse};
+use kafka_protocol::messages::{DeleteRecordsRequest, DeleteRecordsResponse, TopicName};
 use straum_engine::{Command, Offset, Outcome, WriteBatch};
 
-use crate::api::admin::{self, AdminOperation, run_concurrently};
-use crate::api::call::{ApiCall, CloseConnection};
+use crate::api::call::{ApiCall, CloseConnection, RequestContext};
 use crate::api::errors::ApiError;
 use crate::api::wire::saturating_i64;
+use crate::api::write::{self, AdminOperation, run_concurrently};
 use crate::audit::RateLimit;
 use crate::metadata::acls::Resource;
 use crate::metadata::image::MetadataImage;
@@ -41,13 +41,13 @@ pub(crate) async fn handle(
                 let deleted = truncate_partition(call, admin, &topic.name, partition).await;
                 let limit =
                     deleted.as_ref().is_ok_and(Range::is_empty).then_some(RateLimit::Strict);
-                audit.with_rate_limit(limit).finish(admin::error_code(&deleted));
+                audit.with_rate_limit(limit).finish(write::error_code(&deleted));
                 deleted.map(|deleted| deleted.end)
             });
         }
     }
 
-    let mut results = run_concurrently(call, truncations).await?.into_iter();
+    let mut results = run_concurrently(truncations).await.into_iter();
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().zip(&mut results).map(|(partition, start)| {
             let index = partition.partition_index;
@@ -69,16 +69,17 @@ pub(crate) async fn handle(
 async fn truncate_partition(
     call: &ApiCall,
     admin: &AdminOperation<'_>,
-    topic: &str,
+    topic: &TopicName,
     requested: &DeleteRecordsPartition,
 ) -> Result<Range<Offset>, ApiError> {
-    let log = truncatable_log_name(call, admin.image(), topic, requested.partition_index)?;
-    let log_name = log.to_owned();
-    let bounds =
-        call.server.broker.read_local(move |broker| broker.engine().bounds(&log_name)).await;
-    let bounds = bounds.map_err(|_| ApiError::from(ResponseError::RequestTimedOut))?;
-    // Authorize again: the log's end may include records that were produced after a revocation.
-    truncatable_log_name(call, &call.server.broker.image(), topic, requested.partition_index)?;
+    let index = requested.partition_index;
+    let context = call.context.clone();
+    let name = topic.clone();
+    let found = call.server.broker.read_local(move |broker| {
+        let log = truncatable_log_name(&context, broker.image(), &name, index)?;
+        Ok::<_, ApiError>((log.to_owned(), broker.engine().bounds(log)))
+    });
+    let (log, bounds) = found.await.map_err(|_| ResponseError::RequestTimedOut)??;
 
     let old_start = bounds.map_or(0, |bounds| bounds.start_offset);
     let end = bounds.map_or(0, |bounds| bounds.next_offset);
@@ -91,12 +92,12 @@ async fn truncate_partition(
     let before = before.ok_or_else(|| ApiError::from(ResponseError::OffsetOutOfRange))?;
 
     let plan = |image: &MetadataImage| -> Result<(WriteBatch, ()), ApiError> {
-        if truncatable_log_name(call, image, topic, requested.partition_index)? != log {
+        if truncatable_log_name(&call.context, image, topic, index)? != log {
             // The topic was recreated.
             return Err(ApiError::from(ResponseError::UnknownTopicOrPartition));
         }
         let mut batch = image.require_topic_unchanged(topic);
-        batch.push(&Command::Truncate { log, before });
+        batch.push(&Command::Truncate { log: &log, before });
         Ok((batch, ()))
     };
     match admin.propose_with_outcomes(plan).await?.outcomes[..] {
@@ -107,12 +108,12 @@ async fn truncate_partition(
 
 /// Returns a partition's log name, if the client and `cleanup.policy` allow deleting its records.
 fn truncatable_log_name<'a>(
-    call: &'a ApiCall,
+    context: &'a RequestContext,
     image: &'a MetadataImage,
     topic: &str,
     partition: i32,
 ) -> Result<&'a str, ApiError> {
-    let topic = call.context.authorizer(image).topic(topic)?;
+    let topic = context.authorizer(image).topic(topic)?;
     let log = topic.log_name(partition).ok_or(ResponseError::UnknownTopicOrPartition)?;
     if !topic.configs.has_delete_policy() {
         return Err(ApiError::from(ResponseError::PolicyViolation));

@@ -1,8 +1,6 @@
 //! `DescribeProducers`: lists a partition's idempotent producers and the start offsets of their
 //! open transactions.
 
-use std::collections::{HashMap, HashSet};
-
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::describe_producers_response::{
     PartitionResponse, ProducerState, TopicResponse,
@@ -11,6 +9,7 @@ use kafka_protocol::messages::{DescribeProducersRequest, DescribeProducersRespon
 use straum_engine::LogProducer;
 
 use crate::api::call::{ApiCall, CloseConnection, RequestContext};
+use crate::api::duplicates::distinct_partitions;
 use crate::api::transactions::transactional::producer_to_wire;
 use crate::api::wire::saturating_i64;
 use crate::broker::Broker;
@@ -19,34 +18,40 @@ pub(crate) async fn handle(
     call: ApiCall,
     request: DescribeProducersRequest,
 ) -> Result<DescribeProducersResponse, CloseConnection> {
-    call.read_barrier().await?;
-    let mut seen = HashMap::<_, HashSet<_>>::new();
-    let topics = request.topics.into_iter().map(|mut topic| {
-        let seen = seen.entry(topic.name.clone()).or_default();
-        topic.partition_indexes.retain(|index| seen.insert(*index));
-        (topic.name, topic.partition_indexes)
-    });
-    let describe = |broker: &Broker, context: &RequestContext, topic: &TopicName, index: &i32| {
-        let response = PartitionResponse::default().with_partition_index(*index);
-        let topic = context.authorizer(broker.image()).topic_with_valid_name(topic);
-        let log = topic
-            .and_then(|topic| topic.log_name(*index).ok_or(ResponseError::UnknownTopicOrPartition));
-        match log {
-            Ok(log) => response.with_active_producers(
-                broker
-                    .engine()
-                    .producers(log)
-                    .map(|producer| describe_producer(&producer))
-                    .collect(),
-            ),
-            Err(error) => response.with_error_code(error.code()),
+    let topics = request.topics.iter().map(|topic| (&topic.name, &topic.partition_indexes));
+    let topics = distinct_partitions(topics);
+    call.read(move |broker, context| {
+        // The limit on a response applies to the partitions of all topics together.
+        let partitions = topics.iter().flat_map(|(name, indexes)| {
+            indexes.iter().map(move |index| describe_partition(broker, context, name, *index))
+        });
+        let mut partitions = context.collect_entries(partitions)?.into_iter();
+        let topics = topics.iter().map(|(name, indexes)| {
+            let partitions = partitions.by_ref().take(indexes.len()).collect();
+            TopicResponse::default().with_name(name.clone()).with_partitions(partitions)
+        });
+        Ok(DescribeProducersResponse::default().with_topics(topics.collect()))
+    })
+    .await
+}
+
+fn describe_partition(
+    broker: &Broker,
+    context: &RequestContext,
+    topic: &TopicName,
+    index: i32,
+) -> PartitionResponse {
+    let response = PartitionResponse::default().with_partition_index(index);
+    let topic = context.authorizer(broker.image()).topic_with_valid_name(topic);
+    match topic
+        .and_then(|topic| topic.log_name(index).ok_or(ResponseError::UnknownTopicOrPartition))
+    {
+        Ok(log) => {
+            let producers = broker.engine().producers(log).map(|state| describe_producer(&state));
+            response.with_active_producers(producers.collect())
         }
-    };
-    let topics = call.read_each_partition(topics, describe).await?;
-    let topics = topics.map(|(name, partitions)| {
-        TopicResponse::default().with_name(name).with_partitions(partitions)
-    });
-    Ok(DescribeProducersResponse::default().with_topics(topics.collect()))
+        Err(error) => response.with_error_code(error.code()),
+    }
 }
 
 fn describe_producer(state: &LogProducer) -> ProducerState {

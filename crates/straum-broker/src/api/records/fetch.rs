@@ -5,12 +5,12 @@
 mod response;
 pub(crate) mod sessions;
 
-use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Buf;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
@@ -21,12 +21,13 @@ use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
 pub(in crate::api) use self::response::put_compact_length;
-use self::sessions::{FetchSession, NO_SESSION};
+use self::sessions::{FetchSession, NO_SESSION, is_incremental};
 use crate::api::call::{ApiCall, CloseConnection, PendingResponse, RequestContext, ResponseResult};
+use crate::api::read::{NoRoom, keep_if_room};
 use crate::api::records::redirect::MovedPartitions;
 use crate::api::records::transactional_read::TransactionalReadPlan;
 use crate::api::records::{READ_COMMITTED, remote_prefetch};
-use crate::api::table::DEFAULT_ELEMENT_BYTES;
+use crate::api::server::ServerState;
 use crate::api::throttle::{self, Quota};
 use crate::api::wire::{LEADER_EPOCH, saturating_i64};
 use crate::auth::authorizer::Authorizer;
@@ -35,14 +36,23 @@ use crate::broker::Broker;
 use crate::broker::delayed_fetches::DelayedFetch;
 use crate::broker::handle::run_blocking;
 use crate::broker::health::StorageHealth;
-use crate::broker::jobs::RequestScope;
-use crate::limits::memory::{BlockedOn, READ_THREAD_BYTES, Reservation};
+use crate::limits::memory::{READ_THREAD_BYTES, RequestMemory};
 use crate::metadata::client_quotas::QuotaKind;
 use crate::metadata::clients::CONSOLE_LISTENER;
 use crate::metadata::image::MetadataImage;
-use crate::metadata::nodes::preferred_read_replica;
+use crate::metadata::nodes::{Node, preferred_read_replica};
 use crate::metadata::topics;
 use crate::metrics::TopicTraffic;
+
+/// The first version with fetch sessions (KIP-227).
+const FIRST_VERSION_WITH_SESSIONS: i16 = 7;
+
+/// The first version without a replica id (KIP-903).
+const FIRST_VERSION_WITHOUT_REPLICA_ID: i16 = 15;
+
+/// The size of the replica id, and of the fields between it and the session id, in bytes.
+const REPLICA_ID_BYTES: usize = 4;
+const LIMITS_AND_ISOLATION_BYTES: usize = 13;
 
 /// The first version with topic ids instead of names.
 const FIRST_VERSION_WITH_TOPIC_IDS: i16 = 13;
@@ -56,10 +66,7 @@ pub(crate) const MAX_FETCH_BYTES: u64 = 16 * 1024 * 1024;
 /// The size of the records in a response while memory is scarce, in bytes.
 pub(crate) const MIN_FETCH_BYTES: usize = 16 * 1024;
 
-/// The number of topics and partitions that one job plans.
-const MAX_ELEMENTS_PER_JOB: usize = 1_000;
-
-/// The part of a partition's memory that a waiting request does not need, in bytes.
+/// The memory of a partition in a plan and in a response, without its records, in bytes.
 const PLANNED_PARTITION_BYTES: usize = 448;
 
 /// The maximum number of partitions that a request reads from object storage at once.
@@ -110,37 +117,51 @@ struct Fetch {
     request: FetchRequest,
     context: RequestContext,
     moved: Option<MovedPartitions>,
-    scope: Arc<RequestScope>,
+    server: Arc<ServerState>,
 }
 
-/// The reads that a response needs. A request for many partitions is planned in several jobs.
+/// The reads that a response needs. The request has the memory for them.
 struct FetchPlan {
-    fetch: Arc<Fetch>,
-    /// The planned topics. The last one may be incomplete.
     topics: Vec<TopicFetchResult<TransactionalReadPlan>>,
-    /// The portion of the clients' memory that this request may use, in bytes.
-    portion_bytes: usize,
-    /// The size limit of the response's records, in bytes.
-    max_bytes: u64,
-    budget: ReadBudget,
+    /// The size of the planned records, as far as it counts toward the request's limits, in bytes.
+    planned_bytes: u64,
     /// The number of partitions to read from object storage at once.
     concurrent_reads: usize,
-    may_wait: bool,
-    /// Whether a linearizable read must confirm an error, or a permission. The client may have seen
-    /// newer state on another broker, or a change may not be durable yet.
-    is_unconfirmed: bool,
-    /// The delayed fetch to wait for, as long as there are too few records.
-    delayed: Option<Arc<DelayedFetch>>,
-    /// The memory that is reserved for the records, in bytes.
-    reserved_bytes: usize,
-    /// The memory that the records need, in bytes.
-    needed_bytes: usize,
 }
 
-/// A partition of a request, as indexes into the request's lists.
-struct RequestPosition {
-    topic: usize,
-    partition: usize,
+/// What the job that plans a request finds. Only a plan that is ready keeps any records.
+enum Planned {
+    Ready(FetchPlan),
+    /// A linearizable read must confirm an error, or a permission. The client may have seen newer
+    /// state on another broker, or a change may not be durable yet.
+    Unconfirmed,
+    /// There are too few records.
+    Delayed(Arc<DelayedFetch>),
+    NoRoom(NoRoom),
+}
+
+/// How a request is planned.
+#[derive(Clone, Copy)]
+struct Attempt {
+    /// Whether the request may still wait for records.
+    may_wait: bool,
+    /// Whether the request has just taken a read barrier.
+    is_linearizable: bool,
+}
+
+/// Returns the memory of the session that a request continues, in bytes. The request must have
+/// passed schema validation.
+pub(crate) fn session_bytes(call: &ApiCall) -> usize {
+    let version = call.context.version;
+    let has_replica_id = version < FIRST_VERSION_WITHOUT_REPLICA_ID;
+    let position = usize::from(has_replica_id) * REPLICA_ID_BYTES + LIMITS_AND_ISOLATION_BYTES;
+    let mut fields = call.body.get(position..).unwrap_or_default();
+    match (fields.try_get_i32(), fields.try_get_i32()) {
+        (Ok(id), Ok(epoch)) if version >= FIRST_VERSION_WITH_SESSIONS && is_incremental(epoch) => {
+            call.server.fetch_sessions.size(id).request_bytes()
+        }
+        _ => 0,
+    }
 }
 
 pub(crate) fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection> {
@@ -152,13 +173,7 @@ pub(crate) fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection>
 }
 
 async fn respond(call: ApiCall, mut request: FetchRequest, deadline: Instant) -> ResponseResult {
-    let size = call.server.fetch_sessions.size(&request);
-    call.reserve(size.elements * DEFAULT_ELEMENT_BYTES + size.bytes).await?;
-    if call.expect_elements(size.elements) {
-        tokio::task::yield_now().await;
-    }
-
-    let mut session = match call.server.fetch_sessions.check_out(&request, &call.context, size) {
+    let mut session = match call.server.fetch_sessions.check_out(&request, &call.context) {
         Ok(session) => session,
         Err(error) => {
             return response::encode(call.response_framer(), error.code(), NO_SESSION, Vec::new());
@@ -170,61 +185,57 @@ async fn respond(call: ApiCall, mut request: FetchRequest, deadline: Instant) ->
         drop_repeated_partitions(&mut request);
     }
 
-    let image = call.fresh_image().await?;
-    request.max_bytes =
-        request.max_bytes.min(image.broker_configs().fetch_max_bytes().unwrap_or(i32::MAX));
-    throttle::limit_fetch(&call, &image, &mut request);
-    let has_quotas = !image.client_quotas().is_empty();
-    let moved = find_moved_partitions(&call, &image, &request);
-    drop(image); // The request may wait long.
+    let has_quotas;
+    let moved;
+    {
+        let image = call.fresh_image().await?;
+        request.max_bytes =
+            request.max_bytes.min(image.broker_configs().fetch_max_bytes().unwrap_or(i32::MAX));
+        throttle::limit_fetch(&call, &image, &mut request);
+        has_quotas = !image.client_quotas().is_empty();
+        moved = find_moved_partitions(&call, &image, &request);
+    }
 
     let context = call.context.clone();
-    let scope = Arc::clone(&call.scope);
-    let fetch = Arc::new(Fetch { request, context, moved, scope });
+    let server = Arc::clone(&call.server);
+    let fetch = Arc::new(Fetch { request, context, moved, server });
     let plan = plan_and_wait(&call, &fetch, deadline).await?;
     if has_quotas {
-        Box::pin(respond_within_quota(&call, plan, session)).await
+        Box::pin(respond_within_quota(&call, &fetch.request, plan, session)).await
     } else {
         read_and_encode_response(&call, plan, session).await
     }
 }
 
-/// Returns a complete plan whose memory is reserved, once it has enough records or time is up.
+/// Returns a plan once it has enough records or time is up.
 async fn plan_and_wait(
     call: &ApiCall,
     fetch: &Arc<Fetch>,
     deadline: Instant,
-) -> Result<Box<FetchPlan>, CloseConnection> {
-    let memory = &call.scope.memory;
-    let mut may_wait = true;
-    let mut is_linearizable = false;
-    let mut portion_bytes = None;
-    let mut reserved_bytes = 0;
+) -> Result<FetchPlan, CloseConnection> {
+    let mut attempt = Attempt { may_wait: fetch.request.max_wait_ms > 0, is_linearizable: false };
     loop {
-        let portion = portion_bytes.take().unwrap_or_else(|| memory.fair_share_bytes());
-        let mut plan = FetchPlan::new(fetch, may_wait, portion);
-        plan.reserved_bytes = mem::take(&mut reserved_bytes);
-        plan = plan_next(call, plan, is_linearizable).await?;
-        while !plan.is_complete() && !plan.lacks_memory() {
-            plan = plan_next(call, plan, is_linearizable).await?;
-        }
-        if plan.is_unconfirmed && !is_linearizable {
-            drop(plan);
-            Box::pin(call.read_barrier()).await?;
-            is_linearizable = true;
-        } else if plan.lacks_memory() {
-            portion_bytes = Some(plan.portion_bytes);
-            reserved_bytes = plan.needed_bytes;
-            drop(plan); // A waiting plan would keep records in memory.
-            call.reserve(reserved_bytes).await?;
-        } else if let Some(delayed) = plan.delayed.take() {
-            drop(plan);
-            may_wait = wait_for_records(call, &fetch.request, &delayed, deadline).await?;
-            is_linearizable = false;
+        let fetch = Arc::clone(fetch);
+        let job = move |broker: &Broker| fetch.plan(broker, attempt);
+        let planned = if attempt.is_linearizable {
+            call.server.broker.read_applied(job).await?
         } else {
-            debug_assert!(plan.is_complete());
-            return Ok(plan);
+            call.server.broker.read_local(job).await?
+        };
+        match planned {
+            Planned::Ready(plan) => return Ok(plan),
+            Planned::Unconfirmed => {
+                Box::pin(call.read_barrier()).await?;
+                attempt.is_linearizable = true;
+            }
+            Planned::Delayed(delayed) => {
+                call.scope.memory.settle_response(0);
+                let may_wait = wait_for_records(call, &delayed, deadline).await;
+                attempt = Attempt { may_wait, is_linearizable: false };
+            }
+            Planned::NoRoom(NoRoom { bytes }) => call.scope.memory.wait_for_response(bytes).await?,
         }
+        call.fresh_image().await?; // The broker may have become stale during the wait.
     }
 }
 
@@ -245,54 +256,16 @@ fn drop_repeated_partitions(request: &mut FetchRequest) {
     }
 }
 
-/// Waits until enough records are durable, without the memory for a plan. Returns `false` if the
-/// request must not wait any longer.
-async fn wait_for_records(
-    call: &ApiCall,
-    request: &FetchRequest,
-    delayed: &DelayedFetch,
-    deadline: Instant,
-) -> Result<bool, CloseConnection> {
-    let memory = &call.scope.memory;
-    let partitions: usize = request.topics.iter().map(|topic| topic.partitions.len()).sum();
-    let unused_bytes = partitions * PLANNED_PARTITION_BYTES;
-    memory.shrink(unused_bytes);
-    let blocked = memory.account().blocked(BlockedOn::LongPoll);
-    let may_wait = tokio::select! {
+/// Waits until enough records are durable. Returns `false` if the request must not wait any longer.
+async fn wait_for_records(call: &ApiCall, delayed: &DelayedFetch, deadline: Instant) -> bool {
+    tokio::select! {
+        biased;
         // If the fetch was woken while it was planned, `timeout_at` succeeds even after the
         // deadline, so the clock decides.
         _ = timeout_at(deadline, delayed.wait()) => Instant::now() < deadline,
-        () = memory.account().interrupted() => false,
+        () = call.scope.memory.account().wait_until_starving_requests() => false,
         () = call.server.wait_for_shutdown() => false,
-    };
-    drop(blocked);
-    call.scope.authorization.restart_grace_period();
-    call.reserve(unused_bytes).await.map(|()| may_wait)
-}
-
-async fn plan_next(
-    call: &ApiCall,
-    plan: Box<FetchPlan>,
-    is_linearizable: bool,
-) -> Result<Box<FetchPlan>, CloseConnection> {
-    if is_linearizable {
-        let planned =
-            call.server.broker.read_applied(|broker| plan.plan_partitions(broker, broker.image()));
-        return Ok(planned.await?);
     }
-    // Plan against the published image, which is durable. The reference is weak, so that a job in
-    // the queue does not keep a replaced image in memory.
-    let published = Arc::downgrade(&call.fresh_image().await?);
-    let planned = call.server.broker.read_local(move |broker| {
-        let published = published.upgrade();
-        let mut plan = plan.plan_partitions(broker, published.as_deref().unwrap_or(broker.image()));
-        // The job may have waited long, and then found records produced after a revocation.
-        plan.is_unconfirmed |= published.is_none_or(|image| {
-            image.permissions_version() != broker.image().permissions_version()
-        });
-        plan
-    });
-    Ok(planned.await?)
 }
 
 /// Returns the partitions that should be read from a new broker. A consumer with a rack chooses by
@@ -311,118 +284,114 @@ fn find_moved_partitions(
     call.context.connection_state.redirector.take_moved(Some(leaders), topics.flatten())
 }
 
-#[expect(clippy::unnecessary_box_returns, reason = "a plan moves between threads")]
-impl FetchPlan {
-    /// Starts a plan whose records take about `portion_bytes` of memory at most.
-    fn new(fetch: &Arc<Fetch>, may_wait: bool, portion_bytes: usize) -> Box<Self> {
-        let request = &fetch.request;
-        let max_bytes = u64::try_from(request.max_bytes).unwrap_or(0).min(MAX_FETCH_BYTES);
-        let max_bytes = max_bytes.min((portion_bytes / 2).max(MIN_FETCH_BYTES) as u64);
-        Box::new(Self {
-            fetch: Arc::clone(fetch),
-            topics: Vec::with_capacity(request.topics.len()),
+/// Planning, on the broker's thread.
+impl Fetch {
+    fn plan(&self, broker: &Broker, attempt: Attempt) -> Planned {
+        // Without a read barrier, only the published image is known to be durable.
+        let published = (!attempt.is_linearizable).then(|| self.server.broker.image());
+        let image = published.as_deref().unwrap_or(broker.image());
+        if image.permissions_version() != broker.image().permissions_version() {
+            return Planned::Unconfirmed; // The logs may have records from after a revocation.
+        }
+
+        let memory = &self.context.scope.memory;
+        let spare_bytes = memory.account().spare_response_bytes();
+        let max_bytes = u64::try_from(self.request.max_bytes).unwrap_or(0).min(MAX_FETCH_BYTES);
+        let max_bytes = max_bytes.min(spare_bytes.max(MIN_FETCH_BYTES) as u64);
+        let mut planner = Planner {
+            fetch: self,
+            broker,
             max_bytes,
             budget: ReadBudget::new(max_bytes, 0),
-            concurrent_reads: 1,
-            may_wait: may_wait && request.max_wait_ms > 0,
-            is_unconfirmed: false,
-            delayed: None,
-            portion_bytes,
-            reserved_bytes: 0,
-            needed_bytes: 0,
-        })
-    }
-
-    /// Returns the next partition to plan.
-    fn position(&self) -> RequestPosition {
-        if let Some((last, before)) = self.topics.split_last()
-            && last.partitions.len() < self.fetch.request.topics[before.len()].partitions.len()
-        {
-            return RequestPosition { topic: before.len(), partition: last.partitions.len() };
-        }
-        RequestPosition { topic: self.topics.len(), partition: 0 }
-    }
-
-    fn is_complete(&self) -> bool {
-        self.position().topic == self.fetch.request.topics.len()
-    }
-
-    fn lacks_memory(&self) -> bool {
-        self.needed_bytes > self.reserved_bytes
-    }
-
-    /// Plans the reads of the next partitions, and waits for them if there are too few records.
-    fn plan_partitions(mut self: Box<Self>, broker: &Broker, image: &MetadataImage) -> Box<Self> {
-        let fetch = Arc::clone(&self.fetch);
-        let Fetch { request, context, moved, .. } = &*fetch;
-        let is_read_committed = request.isolation_level == READ_COMMITTED;
-        let nodes = if request.rack_id.is_empty() {
-            Vec::new()
-        } else {
-            broker.live_nodes(&context.client)
+            may_wait: attempt.may_wait,
+            has_stale_error: false,
+            awaited_logs: Vec::new(),
         };
+        let topics = planner.plan_topics(image);
+        if planner.has_stale_error && !attempt.is_linearizable {
+            return Planned::Unconfirmed;
+        }
+        if planner.missing_bytes() > 0 {
+            return Planned::Delayed(planner.delay());
+        }
+
+        let planned_bytes = planner.planned_bytes();
+        let mut plan = FetchPlan { topics, planned_bytes, concurrent_reads: 1 };
+        let bytes = plan.fit_into(spare_bytes);
+        keep_if_room(memory, plan, bytes).map_or_else(Planned::NoRoom, Planned::Ready)
+    }
+}
+
+/// The state of planning, as it goes through the partitions of a request.
+struct Planner<'a> {
+    fetch: &'a Fetch,
+    broker: &'a Broker,
+    /// The size limit of the response's records, in bytes.
+    max_bytes: u64,
+    budget: ReadBudget,
+    may_wait: bool,
+    /// Whether a partition has an error that [may be stale](may_be_stale).
+    has_stale_error: bool,
+    /// The logs to wait for, if there turn out to be too few records.
+    awaited_logs: Vec<&'a str>,
+}
+
+impl<'a> Planner<'a> {
+    fn plan_topics(
+        &mut self,
+        image: &'a MetadataImage,
+    ) -> Vec<TopicFetchResult<TransactionalReadPlan>> {
+        let Fetch { request, context, .. } = self.fetch;
+        let has_rack = !request.rack_id.is_empty();
+        let nodes = if has_rack { self.broker.live_nodes(&context.client) } else { Vec::new() };
         let authorizer = context.authorizer(image);
-
-        let mut logs = Vec::new();
-        let mut remaining = MAX_ELEMENTS_PER_JOB;
-        while remaining > 0 && !self.is_complete() {
-            let RequestPosition { topic: index, partition: first } = self.position();
-            let requested = &request.topics[index];
+        let plan_topic = |requested: &FetchTopic| {
             let topic = find_topic(&authorizer, requested, context.version);
-            if first == 0 {
-                let name = requested.topic.clone();
-                let id = requested.topic_id;
-                let partitions = Vec::with_capacity(requested.partitions.len());
-                let counted = topic.ok().filter(|_| context.client.listener != CONSOLE_LISTENER);
-                let traffic = counted.map(|topic| Arc::clone(&topic.traffic));
-                self.topics.push(TopicFetchResult { name, id, traffic, partitions });
+            let counted = topic.ok().filter(|_| context.client.listener != CONSOLE_LISTENER);
+            let partitions = requested.partitions.iter();
+            TopicFetchResult {
+                name: requested.topic.clone(),
+                id: requested.topic_id,
+                traffic: counted.map(|topic| Arc::clone(&topic.traffic)),
+                partitions: partitions
+                    .map(|wanted| self.plan_next(topic, wanted, &nodes))
+                    .collect(),
             }
-            for partition in requested.partitions[first..].iter().take(remaining) {
-                let log = topic.and_then(|topic| {
-                    let id = (topic.id, partition.partition);
-                    if moved.as_ref().is_some_and(|moved| moved.contains(&id)) {
-                        return Err(ResponseError::NotLeaderOrFollower);
-                    }
-                    topic
-                        .log_name(partition.partition)
-                        .ok_or(ResponseError::UnknownTopicOrPartition)
-                });
-                let replica = topic.ok().and_then(|topic| {
-                    preferred_read_replica(&nodes, &request.rack_id, topic, partition.partition)
-                });
-                let planned = plan_partition(
-                    broker.engine(),
-                    log,
-                    partition,
-                    replica,
-                    is_read_committed,
-                    &mut self.budget,
-                );
-                self.may_wait &= planned.error.is_none() && planned.preferred_replica.is_none();
-                if self.planned_bytes() > 0 && planned.is_truncated(partition, is_read_committed) {
-                    self.may_wait = false;
-                }
-                self.is_unconfirmed |= planned.error.is_some_and(may_be_stale);
-                logs.extend(log.ok().filter(|_| self.missing_bytes() > 0));
-                self.topics[index].partitions.push(planned);
-                remaining -= 1;
-            }
-            remaining = remaining.saturating_sub(1);
-        }
+        };
+        request.topics.iter().map(plan_topic).collect()
+    }
 
+    fn plan_next(
+        &mut self,
+        topic: Result<&'a topics::Topic, ResponseError>,
+        requested: &FetchPartition,
+        nodes: &[Node],
+    ) -> PartitionFetchResult<TransactionalReadPlan> {
+        let Fetch { request, moved, .. } = self.fetch;
+        let is_read_committed = request.isolation_level == READ_COMMITTED;
+        let index = requested.partition;
+        let log = topic.and_then(|topic| {
+            if moved.as_ref().is_some_and(|moved| moved.contains(&(topic.id, index))) {
+                return Err(ResponseError::NotLeaderOrFollower);
+            }
+            topic.log_name(index).ok_or(ResponseError::UnknownTopicOrPartition)
+        });
+        let replica = topic
+            .ok()
+            .and_then(|topic| preferred_read_replica(nodes, &request.rack_id, topic, index));
+        let engine = self.broker.engine();
+        let planned =
+            plan_partition(engine, log, requested, replica, is_read_committed, &mut self.budget);
+
+        self.may_wait &= planned.error.is_none() && planned.preferred_replica.is_none();
+        if self.planned_bytes() > 0 && planned.is_truncated(requested, is_read_committed) {
+            self.may_wait = false;
+        }
+        self.has_stale_error |= planned.error.is_some_and(may_be_stale);
         if self.missing_bytes() > 0 {
-            self.delay(broker, &logs);
-        } else {
-            self.delayed = None;
+            self.awaited_logs.extend(log.ok());
         }
-        // Other requests run before this request continues, so the plan must not keep records for
-        // which it has no memory reserved.
-        if self.delayed.is_some() && self.is_complete() {
-            self.drop_records();
-        } else {
-            self.reserve_memory();
-        }
-        self
+        planned
     }
 
     /// Returns how many more bytes the request waits for.
@@ -436,26 +405,31 @@ impl FetchPlan {
         self.max_bytes - self.budget.remaining_bytes()
     }
 
-    /// Waits for these logs to grow. If an open transaction holds back records, any append wakes
-    /// the fetch, because those records may already be enough.
-    fn delay(&mut self, broker: &Broker, logs: &[&str]) {
-        let bounds = || logs.iter().filter_map(|log| broker.engine().bounds(log));
+    /// Starts waiting for the logs to grow. If an open transaction holds back records, any append
+    /// wakes the fetch, because those records may already be enough.
+    fn delay(&self) -> Arc<DelayedFetch> {
+        let logs = || self.awaited_logs.iter().copied();
+        let bounds = || logs().filter_map(|log| self.broker.engine().bounds(log));
         let is_growing = bounds().any(|log| log.next_offset > log.high_watermark);
         let has_open_transaction = self.fetch.request.isolation_level == READ_COMMITTED
             && bounds().any(|log| log.last_stable_offset < log.high_watermark);
         let missing_bytes = if has_open_transaction { 1 } else { self.missing_bytes() };
-        let delayed = self.delayed.get_or_insert_with(DelayedFetch::new);
-        broker.delayed_fetches().add(delayed, logs.iter().copied(), missing_bytes, is_growing);
+        let delayed = DelayedFetch::new();
+        self.broker.delayed_fetches().add(&delayed, logs(), missing_bytes, is_growing);
+        delayed
     }
+}
 
+impl FetchPlan {
     fn reads(&self) -> impl Iterator<Item = &TransactionalReadPlan> {
         let partitions = self.topics.iter().flat_map(|topic| &topic.partitions);
         partitions.filter_map(|partition| partition.records.as_ref())
     }
 
-    /// Reserves the memory for the planned records if that is possible at once. Otherwise drops
-    /// them, since the request may wait long behind others on its connection.
-    fn reserve_memory(&mut self) {
+    /// Chooses as many concurrent reads as `spare_bytes` afford, and returns the memory that the
+    /// plan then needs, in bytes.
+    fn fit_into(&mut self, spare_bytes: usize) -> usize {
+        let elements: usize = self.topics.iter().map(|topic| 1 + topic.partitions.len()).sum();
         let mut bytes = 0;
         let mut remote_reads = 0;
         let mut excess_bytes = 0;
@@ -475,29 +449,10 @@ impl FetchPlan {
         } else {
             bytes = bytes.max(excess_bytes);
             let read_bytes = READ_THREAD_BYTES.max(excess_bytes);
-            self.concurrent_reads =
-                (self.portion_bytes / 2 / read_bytes).clamp(1, MAX_REMOTE_READS);
+            self.concurrent_reads = (2 * spare_bytes / read_bytes).clamp(1, MAX_REMOTE_READS);
             bytes += remote_reads.min(self.concurrent_reads) * read_bytes;
         }
-
-        let memory = &self.fetch.scope.memory;
-        self.needed_bytes = bytes.min(self.reserved_bytes.midpoint(memory.max_growth_bytes()));
-        if memory.try_grow(self.needed_bytes.saturating_sub(self.reserved_bytes)) {
-            self.reserved_bytes = self.reserved_bytes.max(self.needed_bytes);
-        } else {
-            self.drop_records();
-        }
-    }
-
-    fn drop_records(&mut self) {
-        let partitions = self.topics.iter_mut().flat_map(|topic| &mut topic.partitions);
-        partitions.for_each(|partition| partition.records = None);
-    }
-}
-
-impl Drop for FetchPlan {
-    fn drop(&mut self) {
-        self.fetch.scope.memory.shrink(self.reserved_bytes);
+        bytes + elements * PLANNED_PARTITION_BYTES
     }
 }
 
@@ -608,7 +563,8 @@ fn plan_partition(
 /// Responds with the planned records, or with none if the client's quota is exhausted.
 async fn respond_within_quota(
     call: &ApiCall,
-    plan: Box<FetchPlan>,
+    request: &FetchRequest,
+    plan: FetchPlan,
     session: Option<FetchSession>,
 ) -> ResponseResult {
     let framer = call.response_framer();
@@ -616,10 +572,9 @@ async fn respond_within_quota(
     // Count only the reads whose size is known. For the others the plan has only their limits,
     // which add up to far more than a response can hold.
     let known = plan.reads().filter(|read| read.records.is_size_known());
-    let bytes = plan.planned_bytes().max(known.map(|read| read.records.size_bytes()).sum());
+    let bytes = plan.planned_bytes.max(known.map(|read| read.records.size_bytes()).sum());
     if let Some(Err(throttle_time_ms)) = quota.as_ref().map(|quota| quota.admit_fetch(bytes)) {
-        let id =
-            session.map_or(NO_SESSION, |session| session.complete_throttled(&plan.fetch.request));
+        let id = session.map_or(NO_SESSION, |session| session.complete_throttled(request));
         let response = FetchResponse::default().with_session_id(id);
         return framer.encode(&response.with_throttle_time_ms(throttle_time_ms));
     }
@@ -633,20 +588,19 @@ async fn respond_within_quota(
 /// Reads the records, on a blocking thread if they are not in memory, and encodes the response.
 async fn read_and_encode_response(
     call: &ApiCall,
-    mut plan: Box<FetchPlan>,
+    plan: FetchPlan,
     session: Option<FetchSession>,
 ) -> ResponseResult {
     let is_on_disk = plan.reads().any(TransactionalReadPlan::needs_io);
     let is_remote = is_on_disk && plan.reads().any(TransactionalReadPlan::is_remote);
     let framer = call.response_framer();
-    let topics = mem::take(&mut plan.topics);
-    plan.reserved_bytes = 0; // The memory passes to the response.
+    let FetchPlan { topics, concurrent_reads, .. } = plan;
     let encode = move |mut topics| {
         let session_id = session.map_or(NO_SESSION, |session| session.complete(&mut topics));
         response::encode(framer, 0, session_id, topics)
     };
     if is_remote {
-        return encode(Box::pin(read_remote(call, topics, plan.concurrent_reads)).await?);
+        return encode(Box::pin(read_remote(call, topics, concurrent_reads)).await?);
     }
     let health = Arc::clone(call.server.broker.health());
     let scope = Arc::clone(&call.scope);
@@ -705,7 +659,7 @@ async fn read_remote(
 
 fn locate_topic_records(
     health: &StorageHealth,
-    memory: &Reservation,
+    memory: &RequestMemory,
     topics: Vec<TopicFetchResult<TransactionalReadPlan>>,
 ) -> Vec<TopicFetchResult<LocatedPayloads>> {
     let read = |topic: TopicFetchResult<TransactionalReadPlan>| {
@@ -724,7 +678,7 @@ fn locate_topic_records(
 /// there is no memory for them, the partition fails with a retriable error.
 fn locate_partition_records(
     health: &StorageHealth,
-    memory: &Reservation,
+    memory: &RequestMemory,
     topic: &TopicName,
     topic_id: Uuid,
     partition: PartitionFetchResult<TransactionalReadPlan>,

@@ -3,9 +3,7 @@
 //! batch, and read only a few batches however large the partition is.
 
 use std::cmp::Reverse;
-use std::collections::HashSet;
 use std::iter;
-use std::sync::Arc;
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::list_offsets_request::ListOffsetsPartition;
@@ -13,21 +11,18 @@ use kafka_protocol::messages::list_offsets_response::{
     ListOffsetsPartitionResponse, ListOffsetsTopicResponse,
 };
 use kafka_protocol::messages::{ListOffsetsRequest, ListOffsetsResponse, TopicName};
-use straum_engine::{LogBounds, Offset, Payload, ReadBudget, SearchTarget};
+use straum_engine::{LogBounds, Offset, Payload, SearchTarget};
 use straum_protocol::batch;
-use straum_protocol::convert::lossless_cast;
 use straum_protocol::names::MAX_TOPIC_NAME_BYTES;
 use straum_protocol::records::{Decompressor, RecordIter};
 
 use crate::api::call::{ApiCall, CloseConnection, RequestContext};
 use crate::api::duplicates::find_duplicates;
 use crate::api::records::READ_COMMITTED;
-use crate::api::records::decompression::run_decompression;
-use crate::api::slices::Owning;
+use crate::api::records::stored_reads::{self, Found, StoredPartition};
 use crate::api::wire::{LEADER_EPOCH, NO_LEADER_EPOCH, saturating_i64};
 use crate::broker::Broker;
-use crate::broker::handle::run_blocking;
-use crate::limits::memory::READ_THREAD_BYTES;
+use crate::metadata::topics::Topic;
 
 /// Kafka's sentinel values for the timestamp field.
 const LATEST: i64 = -1;
@@ -76,91 +71,91 @@ enum OffsetOrSearch {
     /// A search for the first record at or after `time_ms`. The client may read only the records
     /// before `visible_end`.
     ByTimestamp {
-        log: Arc<str>,
+        partition: StoredPartition,
         time_ms: u64,
         visible_end: Offset,
     },
     /// A search for the first record with the maximum timestamp. `time_ms` is only an upper bound,
     /// since its record may have been deleted.
     ByMaxTimestamp {
-        log: Arc<str>,
+        partition: StoredPartition,
         time_ms: u64,
         visible_end: Offset,
     },
 }
 
-/// A partition whose log is searched.
-pub(crate) struct SearchedPartition<'a> {
-    pub(crate) topic: &'a str,
-    pub(crate) index: i32,
-    pub(crate) log: Arc<str>,
+/// The lookups in one topic of a request, each with its partition index.
+struct TopicLookups {
+    name: TopicName,
+    partitions: Vec<(i32, OffsetOrSearch)>,
 }
 
 pub(crate) async fn handle(
     call: ApiCall,
     request: ListOffsetsRequest,
 ) -> Result<ListOffsetsResponse, CloseConnection> {
-    let version = call.context.version;
-    // A longer name belongs to no topic, and would be hashed once for each of its partitions.
-    let topics = request.topics.iter().filter(|topic| topic.name.len() <= MAX_TOPIC_NAME_BYTES);
-    let partitions = topics.flat_map(|topic| {
-        topic.partitions.iter().map(|partition| (&topic.name, partition.partition_index))
-    });
-    let duplicates = find_duplicates(partitions).into_iter();
-    let duplicates: HashSet<_> = duplicates.map(|(name, index)| (name.clone(), index)).collect();
-    let is_read_committed = request.isolation_level == READ_COMMITTED;
-    let plan = move |broker: &Broker,
-                     context: &RequestContext,
-                     topic: &TopicName,
-                     partition: &ListOffsetsPartition| {
-        let authorizer = context.authorizer(broker.image());
-        let index = partition.partition_index;
-        let log = match authorizer.authorize_topic(topic) {
-            Ok(()) if duplicates.contains(&(topic.clone(), index)) => {
-                Err(ResponseError::InvalidRequest) // As in Kafka.
-            }
-            Ok(()) if !is_supported(partition.timestamp, version) => {
-                Err(ResponseError::UnsupportedVersion)
-            }
-            result => result.and_then(|()| authorizer.log_name(topic, index)),
-        };
-        let lookup = match log {
-            Ok(_) if partition.current_leader_epoch > LEADER_EPOCH => {
-                OffsetOrSearch::Resolved(Err(ResponseError::UnknownLeaderEpoch))
-            }
-            Ok(_) if partition.current_leader_epoch < NO_LEADER_EPOCH => {
-                OffsetOrSearch::Resolved(Err(ResponseError::FencedLeaderEpoch))
-            }
-            Ok(log) => plan_lookup(broker, log, partition.timestamp, is_read_committed),
-            Err(error) => OffsetOrSearch::Resolved(Err(error)),
-        };
-        Owning { value: (index, lookup), bytes: 0 }
-    };
-
     call.read_barrier().await?;
+    let context = call.context.clone();
     // Once this read resolves, the records it saw are durable, so local reads can find them.
-    let queries = request.topics.into_iter().map(|topic| (topic.name, topic.partitions));
+    let planned =
+        call.server.broker.read_applied(move |broker| plan_lookups(broker, &context, &request));
+
     let mut topics = Vec::new();
-    for (name, partitions) in call.read_each_partition(queries, plan).await? {
-        let mut responses = Vec::new();
-        for Owning { value: (index, lookup), .. } in partitions {
-            let partition = |log| SearchedPartition { topic: &name, index, log };
+    for TopicLookups { name, partitions } in planned.await? {
+        let mut responses = Vec::with_capacity(partitions.len());
+        for (index, lookup) in partitions {
             let found = match lookup {
                 OffsetOrSearch::Resolved(found) => found,
-                OffsetOrSearch::ByTimestamp { log, time_ms, visible_end } => {
-                    let found = find_by_timestamp(&call, &partition(log), time_ms).await?;
+                OffsetOrSearch::ByTimestamp { partition, time_ms, visible_end } => {
+                    let found = find_by_timestamp(&call, partition, time_ms).await?;
                     filter_visible_offset(visible_end, found)
                 }
-                OffsetOrSearch::ByMaxTimestamp { log, time_ms, visible_end } => {
-                    let found = find_max_timestamp(&call, &partition(log), time_ms).await?;
+                OffsetOrSearch::ByMaxTimestamp { partition, time_ms, visible_end } => {
+                    let found = find_max_timestamp(&call, partition, time_ms).await?;
                     filter_visible_offset(visible_end, found)
                 }
             };
-            responses.push(partition_response(index, found, version));
+            responses.push(partition_response(index, found, call.context.version));
         }
         topics.push(ListOffsetsTopicResponse::default().with_name(name).with_partitions(responses));
     }
     Ok(ListOffsetsResponse::default().with_topics(topics))
+}
+
+fn plan_lookups(
+    broker: &Broker,
+    context: &RequestContext,
+    request: &ListOffsetsRequest,
+) -> Vec<TopicLookups> {
+    // A longer name belongs to no topic, and would be hashed once for each of its partitions.
+    let may_exist = |name: &TopicName| name.len() <= MAX_TOPIC_NAME_BYTES;
+    let topics = request.topics.iter().filter(|topic| may_exist(&topic.name));
+    let duplicates = find_duplicates(topics.flat_map(|topic| {
+        topic.partitions.iter().map(|partition| (&topic.name, partition.partition_index))
+    }));
+    let authorizer = context.authorizer(broker.image());
+    let is_read_committed = request.isolation_level == READ_COMMITTED;
+
+    let lookups = request.topics.iter().map(|requested| {
+        let name = &requested.name;
+        let topic = authorizer.topic(name);
+        let partitions = requested.partitions.iter().map(|query| {
+            let index = query.partition_index;
+            let lookup = match topic {
+                Err(error @ ResponseError::TopicAuthorizationFailed) => Err(error),
+                _ if may_exist(name) && duplicates.contains(&(name, index)) => {
+                    Err(ResponseError::InvalidRequest) // As in Kafka.
+                }
+                _ if !is_supported(query.timestamp, context.version) => {
+                    Err(ResponseError::UnsupportedVersion)
+                }
+                _ => topic.and_then(|topic| plan_lookup(broker, topic, query, is_read_committed)),
+            };
+            (index, lookup.unwrap_or_else(|error| OffsetOrSearch::Resolved(Err(error))))
+        });
+        TopicLookups { name: name.clone(), partitions: partitions.collect() }
+    });
+    lookups.collect()
 }
 
 /// Returns whether a timestamp is a time, or a sentinel that this version has.
@@ -181,42 +176,52 @@ fn filter_visible_offset(end: Offset, found: LookupResult) -> LookupResult {
 
 fn plan_lookup(
     broker: &Broker,
-    log: &str,
-    timestamp: i64,
+    topic: &Topic,
+    query: &ListOffsetsPartition,
     is_read_committed: bool,
-) -> OffsetOrSearch {
+) -> Result<OffsetOrSearch, ResponseError> {
+    let ListOffsetsPartition { partition_index: index, timestamp, current_leader_epoch, .. } =
+        *query;
+    let log = topic.log_name(index).ok_or(ResponseError::UnknownTopicOrPartition)?;
+    if current_leader_epoch > LEADER_EPOCH {
+        return Err(ResponseError::UnknownLeaderEpoch);
+    }
+    if current_leader_epoch < NO_LEADER_EPOCH {
+        return Err(ResponseError::FencedLeaderEpoch);
+    }
     let Some(LogBounds { start_offset, high_watermark, last_stable_offset, max_time_ms, .. }) =
         broker.engine().bounds(log)
     else {
         // Nothing was ever appended.
         let is_log_boundary = [LATEST, EARLIEST, EARLIEST_LOCAL].contains(&timestamp);
         let found = if is_log_boundary { TimedOffset::log_boundary(0) } else { NOT_FOUND };
-        return OffsetOrSearch::Resolved(Ok(found));
+        return Ok(OffsetOrSearch::Resolved(Ok(found)));
     };
     let end = if is_read_committed { last_stable_offset } else { high_watermark };
     // The log may grow before a search finds its record, which is then beyond the high watermark.
     let visible_end = if is_read_committed { last_stable_offset } else { Offset::MAX };
-    match timestamp {
+    let partition = StoredPartition { topic_id: topic.id, index };
+    Ok(match timestamp {
         LATEST => OffsetOrSearch::Resolved(Ok(TimedOffset::log_boundary(end))),
         EARLIEST | EARLIEST_LOCAL => {
             OffsetOrSearch::Resolved(Ok(TimedOffset::log_boundary(start_offset)))
         }
         MAX_TIMESTAMP => {
-            OffsetOrSearch::ByMaxTimestamp { log: log.into(), time_ms: max_time_ms, visible_end }
+            OffsetOrSearch::ByMaxTimestamp { partition, time_ms: max_time_ms, visible_end }
         }
         LATEST_TIERED => OffsetOrSearch::Resolved(Ok(NOT_FOUND)),
         _ => OffsetOrSearch::ByTimestamp {
-            log: log.into(),
+            partition,
             time_ms: timestamp.cast_unsigned(),
             visible_end,
         },
-    }
+    })
 }
 
 /// Finds the first record at or after a timestamp.
 pub(crate) async fn find_by_timestamp(
     call: &ApiCall,
-    partition: &SearchedPartition<'_>,
+    partition: StoredPartition,
     time_ms: u64,
 ) -> Result<LookupResult, CloseConnection> {
     let mut from = 0;
@@ -238,7 +243,7 @@ pub(crate) async fn find_by_timestamp(
 /// deleted.
 async fn find_max_timestamp(
     call: &ApiCall,
-    partition: &SearchedPartition<'_>,
+    partition: StoredPartition,
     time_ms: u64,
 ) -> Result<LookupResult, CloseConnection> {
     let found = find_by_timestamp(call, partition, time_ms).await?;
@@ -261,93 +266,24 @@ async fn find_max_timestamp(
     Ok(Ok(latest))
 }
 
-/// Returns the memory of a thread that reads a batch of this size, which it holds twice.
-fn read_memory_bytes(batch_bytes: u64) -> usize {
-    READ_THREAD_BYTES + 2 * lossless_cast::<_, usize>(batch_bytes)
-}
-
 /// Searches for a batch from offset `from` on, and [scans](scan_batch) it.
 async fn search_and_scan(
     call: &ApiCall,
-    partition: &SearchedPartition<'_>,
+    partition: StoredPartition,
     from: Offset,
     target: SearchTarget,
     min_time_ms: Option<u64>,
-) -> Result<Result<Option<ScannedBatch>, ResponseError>, CloseConnection> {
-    // Each blocking job holds this reservation, because a job continues if the client disconnects.
-    // Jobs without reserved memory could fill the thread pool, and then wait for each other.
-    let memory = Arc::new(call.scope.memory.account().empty_reservation());
-    let log = Arc::clone(&partition.log);
-    let search = move |broker: &Broker| broker.engine().search_from(&log, from, target);
-    let search =
-        call.plan_read(&memory, search, |search| read_memory_bytes(search.max_payload_bytes()));
-    let Some(search) = search.await? else { return Ok(Ok(None)) };
-    let held = Arc::clone(&memory);
-    let execute = move || {
-        let _held = held;
-        search.execute()
-    };
-    let offset = match run_blocking(execute).await? {
-        Ok(Some(found)) => found.offset.max(from),
+) -> Result<Found<ScannedBatch>, CloseConnection> {
+    let offset = match stored_reads::search(call, partition, from, target).await? {
+        Ok(Some(offset)) => offset,
         Ok(None) => return Ok(Ok(None)),
-        Err(error) => {
-            call.server.broker.health().report_corruption(&error);
-            let SearchedPartition { topic, index, .. } = partition;
-            tracing::warn!(topic, partition = index, %error, "timestamp lookup failed");
-            return Ok(Err(ResponseError::KafkaStorageError));
-        }
+        Err(error) => return Ok(Err(error)),
     };
-    memory.resize(0);
-
-    // Read the batch. Decompressing it takes more memory, for which a connection's searches take
-    // turns. A search that must wait for its turn frees the batch meanwhile, and reads it again.
-    let turns = &memory.account().growth_turns;
-    let mut turn = None;
-    let (payloads, start, is_plain) = loop {
-        let log = Arc::clone(&partition.log);
-        let read = move |broker: &Broker| {
-            let start = broker.engine().bounds(&log)?.start_offset;
-            Some((broker.engine().read(&log, offset, 0, &mut ReadBudget::new(0, 0))?, start))
-        };
-        let read = call.plan_read(&memory, read, |(read, _)| {
-            read_memory_bytes(read.size_bytes().max(read.max_excess_bytes()))
-        });
-        let Some((read, start)) = read.await? else { return Ok(Ok(None)) };
-        let held = Arc::clone(&memory);
-        let fetch = move || {
-            let _held = held;
-            read.fetch()
-        };
-        let Ok(payloads) = run_blocking(fetch).await? else {
-            return Ok(Err(ResponseError::KafkaStorageError));
-        };
-        let is_compressed =
-            |bytes| batch::read_header(bytes).is_some_and(|header| header.compression != 0);
-        if !payloads.iter().any(|payload| is_compressed(payload.bytes)) {
-            break (payloads, start, true);
-        }
-        turn = turn.or_else(|| turns.try_lock().ok());
-        if turn.is_some() {
-            break (payloads, start, false);
-        }
-        drop(payloads);
-        memory.resize(0);
-        turn = Some(turns.lock().await);
-    };
-
-    memory.resize(payloads.iter().map(|payload| payload.bytes.len()).sum());
-    let held = Arc::clone(&memory);
-    let scan = move |decompressor: &Decompressor| {
-        let _held = &held;
-        let stored = payloads.iter().next()?;
-        let found = scan_batch(&stored, decompressor, min_time_ms, saturating_i64(start));
-        Some(ScannedBatch { found, next_offset: stored.offset + u64::from(stored.count) })
-    };
-    Ok(Ok(if is_plain {
-        run_blocking(move || scan(&Decompressor::new(0))).await?
-    } else {
-        run_decompression(&memory, 0, scan).await?
-    }))
+    stored_reads::with_batch(call, partition, offset, move |stored, start_offset, decompressor| {
+        let found = scan_batch(stored, decompressor, min_time_ms, saturating_i64(start_offset));
+        ScannedBatch { found, next_offset: stored.offset + u64::from(stored.count) }
+    })
+    .await
 }
 
 /// Returns the timestamp and offset of a batch's first record from offset `start` on that reaches

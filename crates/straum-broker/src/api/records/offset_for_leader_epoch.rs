@@ -17,13 +17,16 @@ pub(crate) async fn handle(
     call: ApiCall,
     request: OffsetForLeaderEpochRequest,
 ) -> Result<OffsetForLeaderEpochResponse, CloseConnection> {
-    call.read_barrier().await?;
-    let topics = request.topics.into_iter().map(|topic| (topic.topic, topic.partitions));
-    let topics =
-        call.read_each_partition(topics, epoch_end_offset).await?.map(|(name, partitions)| {
-            OffsetForLeaderTopicResult::default().with_topic(name).with_partitions(partitions)
+    call.read(move |broker, context| {
+        let topics = request.topics.iter().map(|topic| {
+            let read = |partition| epoch_end_offset(broker, context, &topic.topic, partition);
+            OffsetForLeaderTopicResult::default()
+                .with_topic(topic.topic.clone())
+                .with_partitions(topic.partitions.iter().map(read).collect())
         });
-    Ok(OffsetForLeaderEpochResponse::default().with_topics(topics.collect()))
+        Ok(OffsetForLeaderEpochResponse::default().with_topics(topics.collect()))
+    })
+    .await
 }
 
 fn epoch_end_offset(

@@ -2,47 +2,54 @@
 //! are acknowledged only once they are durable, regardless of `acks`. With `acks=0` there is no
 //! response, and a rejected batch closes the connection, as in Kafka.
 //!
-//! Authorization and validation run on the connection's task, against the metadata image. The
-//! request is then passed to the broker's thread as one write batch, and a second one for its
-//! diskless topics.
+//! Authorization and validation run on the connection's task, against the metadata image, or in a
+//! work slot if they need decompression. The request is then passed to the broker's thread as one
+//! write batch, and a second one for its diskless topics. A large request arrives here in pieces.
 
 pub(crate) mod legacy;
+pub(crate) mod pieces;
 pub(crate) mod sequences;
 
 use std::borrow::Cow;
 use std::io;
 use std::mem;
 use std::ops::{Range, RangeInclusive};
+use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::{MaybeDone, maybe_done};
 use kafka_protocol::error::ResponseError;
-use kafka_protocol::messages::produce_request::TopicProduceData;
+use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_protocol::messages::produce_response::{
     BatchIndexAndErrorMessage, PartitionProduceResponse, TopicProduceResponse,
 };
 use kafka_protocol::messages::{ProduceRequest, ProduceResponse, TopicName};
+use pieces::{PIECE_BYTES, merge_topics};
 use sequences::{TrackedBatch, UnresolvedBatches};
 use straum_engine::{Append, Outcome, WriteBatch, system};
-use straum_protocol::batch::{self, BatchHeader, StaticApiError};
+use straum_protocol::batch::{self, BatchHeader, NO_TIMESTAMP, StaticApiError, codec_id};
 use straum_protocol::compression::Codec;
 use straum_protocol::records::{
     Decompressor, RecordIter, RecordsSummary, is_concatenated, validate_records,
 };
 use uuid::Uuid;
 
-use super::decompression::run_decompression;
 use crate::api::call::{
     ApiCall, CloseConnection, PendingResponse, RequestContext, ResponseFramer, ResponseResult,
 };
 use crate::api::error_codes::ResponseBody;
+use crate::api::read::keep_if_room;
 use crate::api::server::ServerState;
 use crate::api::throttle;
 use crate::api::transactions::transactional::{IDENTIFIED_BY_EPOCH, may_be_abandoned};
 use crate::api::wire::{saturating_i64, to_wire_string};
 use crate::auth::authorizer::Authorizer;
 use crate::background::transactions::{NO_TRANSACTION, NamedTransaction};
+use crate::broker::handle::BrokerError;
 use crate::broker::jobs::RequestScope;
+use crate::broker::work::run_decompression;
 use crate::broker::{Broker, WriteError, WriteResult};
 use crate::groups::copy_str;
 use crate::metadata::configs::TopicConfigs;
@@ -53,13 +60,6 @@ use crate::metrics::{Metrics, TopicTraffic};
 /// The first version that supports zstd.
 const FIRST_VERSION_WITH_ZSTD: i16 = 7;
 
-/// The ids of two codecs in a batch header.
-const UNCOMPRESSED: i16 = 0;
-const ZSTD: i16 = 4;
-
-/// The timestamp of a record that has none.
-const NO_TIMESTAMP: i64 = -1;
-
 /// The first version that supports `TRANSACTION_ABORTABLE`.
 const FIRST_VERSION_WITH_ABORTABLE: i16 = 11;
 
@@ -68,7 +68,7 @@ const FIRST_VERSION_WITH_ABORTABLE: i16 = 11;
 const FIRST_VERSION_WITH_EPOCH_BUMP: i16 = 12;
 
 /// The first version with topic ids instead of names (KIP-516).
-const FIRST_VERSION_WITH_TOPIC_IDS: i16 = 13;
+pub(crate) const FIRST_VERSION_WITH_TOPIC_IDS: i16 = 13;
 
 /// The maximum number of invalid records that a response lists.
 const MAX_RECORD_ERRORS: usize = 1_000;
@@ -81,15 +81,18 @@ const MAX_RECORD_ERROR_REASONS: usize = 10;
 const INVALID_TIMESTAMP_MESSAGE: &str =
     "One or more records have been rejected due to invalid timestamp";
 
-/// A request is divided into write batches of about this many partitions and bytes, so that no job
-/// holds the broker's thread for long.
-const MAX_PARTITIONS_PER_WRITE: usize = 1_000;
-const MAX_BYTES_PER_WRITE: usize = 4 * 1024 * 1024;
+/// A round of admission ends once it has decompressed this much, in bytes. That bounds the time for
+/// which a request holds a work slot, and the size of its recompressed batches.
+const ROUND_BYTES: usize = 2 * PIECE_BYTES;
 
-const TOO_LARGE_TO_CONVERT: StaticApiError = (
+/// How long a request keeps its permissions once they have changed. `Produce` authorizes before its
+/// job, and a client could otherwise keep its permissions at will, by delaying that job.
+const AUTHORIZATION_GRACE_PERIOD: Duration = Duration::from_secs(25);
+
+const TOO_LARGE_FOR_BUDGET: StaticApiError = (
     ResponseError::MessageTooLarge,
-    "the records are too large to decompress or recompress: send smaller batches, or raise the \
-     broker's --memory",
+    "the record batch, compressed or not, is larger than a tenth of the broker's --memory, or than \
+     100 MiB",
 );
 
 const NO_TRANSACTIONAL_ID: StaticApiError = (
@@ -114,8 +117,6 @@ struct ValidatedBatch {
     bytes: Bytes,
     /// The size in bytes before or after recompression, whichever is larger.
     max_bytes: usize,
-    /// Whether the batch was recompressed.
-    is_recompressed: bool,
     /// The earliest record timestamp, in Unix milliseconds; `None` if no record has one.
     min_time_ms: Option<i64>,
     /// The index ranges of the records without a key.
@@ -191,6 +192,27 @@ struct AdmittedBatch {
     log_start_offset: u64,
 }
 
+/// A partition of a request, as indexes into the request's lists.
+#[derive(Clone, Copy, Default)]
+struct RequestPosition {
+    topic: usize,
+    partition: usize,
+}
+
+/// Consecutive partitions of a request that have been admitted. The usual request has one round.
+struct Round {
+    topics: Vec<TopicAppends>,
+    /// The [`MetadataImage::permissions_version`] against which they were authorized.
+    permissions_version: u64,
+    /// By how much recompression has grown their batches, in bytes.
+    growth_bytes: usize,
+    /// Where the next round starts, if any partitions remain.
+    next: Option<RequestPosition>,
+}
+
+/// The result of a write: its appends, or `None` if it was not made, because permissions changed.
+type Written = Result<(Option<Vec<TopicAppends>>, WriteResult), BrokerError>;
+
 pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection> {
     let request: ProduceRequest = call.decode()?;
     let connection = Arc::clone(&call.context.connection_state);
@@ -199,146 +221,148 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
     }
     let acks = request.acks;
     let version = call.context.version;
-    let transactional_id = request.transactional_id.as_deref().map(copy_str);
 
-    // If the image needs a read barrier, later requests on the connection wait behind the barrier.
-    let image =
-        call.image_where(|authorizer| knows_partitions(authorizer, &request, version)).await?;
-    let throttle_time_ms = throttle::charge_produce(call, &image);
-    let authorizer = call.context.authorizer(&image);
-    let converted_bytes = request
-        .topic_data
-        .iter()
-        .filter_map(|topic| {
-            largest_converted_batch(find_topic(&authorizer, topic, version).ok()?, topic)
-        })
-        .max();
-    let mut topics = match converted_bytes {
-        None => admit_batches(&image, &call.context, &request, &Decompressor::new(0)),
-        Some(bytes) => {
-            Box::pin(admit_converted_batches(call, Arc::clone(&image), request, bytes)).await?
+    let mut writes = Vec::new();
+    let throttle_time_ms;
+    let slow_batch_bytes;
+    {
+        // If the image needs a read barrier, later requests on the connection wait behind it.
+        let image =
+            call.image_where(|authorizer| knows_partitions(authorizer, &request, version)).await?;
+        throttle_time_ms = throttle::charge_produce(call, &image);
+        slow_batch_bytes = largest_slow_batch(&call.context.authorizer(&image), &request, version);
+        if slow_batch_bytes.is_none() {
+            let start = RequestPosition::default();
+            let round = admit_round(&image, &call.context, &request, start, &Decompressor::new(0));
+            writes.extend(propose_round(call, &request, round).map(maybe_done));
         }
-    };
-    redirect_idempotent_batches(call, &authorizer, &mut topics);
+    }
+    if let Some(bytes) = slow_batch_bytes {
+        let propose = |request: &_, round| propose_round(call, request, round);
+        Box::pin(admit_in_work_slots(call, request, bytes, propose, &mut writes)).await?;
+    }
 
-    let user = call.context.client.user_hash();
-    let propose = |mut topics: Vec<TopicAppends>, is_diskless, backlog: Option<_>| {
-        let transactional_id = transactional_id.clone().map(|id| (id, call.context.clone()));
+    let framer = call.response_framer();
+    let server = Arc::clone(&call.server);
+    let scope = Arc::clone(&call.scope);
+    let piece = call.piece.clone();
+    Ok(Box::pin(async move {
+        let history = &connection.producer_history;
+        let mut topics = Vec::new();
+        for write in &mut writes {
+            (&mut *write).await;
+            let written = Pin::new(write).take_output().ok_or(BrokerError::ShuttingDown)?;
+            let (Some(appends), result) = written? else {
+                return Err(CloseConnection("permissions changed while a write waited".into()));
+            };
+            topics.extend(topic_responses(
+                appends,
+                &result,
+                version,
+                &history.batches,
+                &server.metrics,
+            ));
+        }
+        history.charge(scope.memory.account())?;
+
+        if let Some(piece) = piece {
+            let Some(all_topics) = piece.join(topics)? else { return Ok(None) };
+            topics = all_topics;
+        } else if writes.len() > 1 {
+            topics = merge_topics(topics);
+        }
+        let response = ProduceResponse::default().with_responses(topics);
+        respond(&server, framer, &response.with_throttle_time_ms(throttle_time_ms), acks)
+    }))
+}
+
+/// Admits and proposes a request in rounds, each of which runs in a work slot.
+async fn admit_in_work_slots<W: Future<Output = Written> + Unpin, I: Iterator<Item = W>>(
+    call: &ApiCall,
+    request: ProduceRequest,
+    largest_batch_bytes: usize,
+    propose: impl Fn(&ProduceRequest, Round) -> I,
+    writes: &mut Vec<MaybeDone<W>>,
+) -> Result<(), CloseConnection> {
+    let request = Arc::new(request);
+    let account = call.scope.memory.account();
+    let mut next = Some(RequestPosition::default());
+    while let Some(start) = next {
+        let attempt = || async {
+            let request = Arc::clone(&request);
+            let context = call.context.clone();
+            let server = Arc::clone(&call.server);
+            let frame_bytes = call.body.len();
+            let admit = move |decompressor: &Decompressor| {
+                let image = server.broker.image();
+                let round = admit_round(&image, &context, &request, start, decompressor);
+                // The request is dropped before its write is copied, so its frame's memory covers
+                // some growth of its only round.
+                let is_whole = start.topic == 0 && start.partition == 0 && round.next.is_none();
+                let is_covered = is_whole && round.growth_bytes <= frame_bytes;
+                let bytes = if is_covered { 0 } else { 2 * round.growth_bytes };
+                keep_if_room(&context.scope.memory, round, bytes)
+            };
+            let pools = account.pools();
+            Ok(run_decompression(pools, account.client(), largest_batch_bytes, admit).await?)
+        };
+        let round = call.retry_until_room(attempt).await?;
+        next = round.next;
+        writes.extend(propose(&request, round).map(maybe_done));
+
+        // An earlier request on the connection may be waiting for the pool of responses, so the
+        // grown batches must leave that pool before the request is queued behind it.
+        if call.scope.memory.response_bytes() > 0 {
+            for write in &mut *writes {
+                write.await;
+            }
+            call.scope.memory.settle_response(0);
+        }
+    }
+    Ok(())
+}
+
+/// Queues the writes of a round. Diskless topics get a write of their own, so that the consumers of
+/// the other topics do not wait for the upload to object storage.
+fn propose_round(
+    call: &ApiCall,
+    request: &ProduceRequest,
+    Round { mut topics, permissions_version, .. }: Round,
+) -> impl Iterator<Item = impl Future<Output = Written> + Unpin + use<>> + use<> {
+    redirect_idempotent_batches(call, &mut topics);
+    let diskless: Vec<_> = topics.extract_if(.., |topic| is_diskless(&topic.partitions)).collect();
+    let propose = |mut topics: Vec<TopicAppends>, is_diskless| {
+        let partitions = topics.iter().flat_map(|topic| &topic.partitions);
+        let backlog = call.server.limits.backlogs.get(call.scope.user_hash);
+        let backlog = backlog.track_request(partitions.map(PartitionAppend::size_bytes).sum());
+        let received_at = call.scope.received_at;
+        let transactional_id = request.transactional_id.as_deref().map(copy_str);
+        let transactional_id = transactional_id.map(|id| (id, call.context.clone()));
         call.server.broker.propose_with(move |broker| {
+            drop(backlog);
+            let mut batch = WriteBatch::default();
+            if broker.image().permissions_version() != permissions_version
+                && received_at.elapsed() > AUTHORIZATION_GRACE_PERIOD
+            {
+                return (batch, None);
+            }
             let transaction = transactional_id.map(|(id, context)| {
-                let number = match version {
+                let number = match context.version {
                     FIRST_VERSION_WITH_EPOCH_BUMP.. => Some(IDENTIFIED_BY_EPOCH),
                     _ => may_be_abandoned(&context, broker, &id).then_some(NO_TRANSACTION),
                 };
                 NamedTransaction::new(broker.engine(), &id, number)
             });
-            let mut batch = WriteBatch::default();
             batch.set_diskless(is_diskless);
             for partition in topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
                 partition.add_to_write_batch(&mut batch, broker, transaction);
             }
-            drop(backlog);
-            (batch, topics)
+            (batch, Some(topics))
         })
     };
-
-    // Diskless topics get a write of their own, so that the consumers of the other topics do not
-    // wait for the upload to object storage.
-    let diskless: Vec<_> = topics.extract_if(.., |topic| is_diskless(&topic.partitions)).collect();
-    // The usual request has one write, which is kept apart so that it needs no allocation.
-    let mut first_write = None;
-    let mut further_writes = Vec::new();
-    if call.is_large() {
-        // The jobs of a large request may wait long for their turn. They do not count toward the
-        // user's backlog, where they would hold up the user's other requests.
-        for (topics, is_diskless) in [(topics, false), (diskless, true)] {
-            let writes = split_into_writes(topics).into_iter();
-            further_writes.extend(writes.map(|topics| propose(topics, is_diskless, None)));
-        }
-    } else {
-        let backlog = call.server.limits.backlogs.get(user).track_request(call.body.len());
-        first_write = Some(propose(topics, false, Some(backlog)));
-        if !diskless.is_empty() {
-            further_writes = vec![propose(diskless, true, None)];
-        }
-    }
-
-    let framer = call.response_framer();
-    let server = Arc::clone(&call.server);
-    Ok(Box::pin(async move {
-        let mut responses = Vec::new();
-        for proposed in first_write.into_iter().chain(further_writes) {
-            let (topics, written) = proposed.await?;
-            responses.extend(topic_responses(
-                topics,
-                &written,
-                version,
-                &connection.producer_history.batches,
-                &server.metrics,
-            ));
-        }
-        join_split_topics(&mut responses);
-        let response = ProduceResponse::default().with_responses(responses);
-        respond(&server, framer, &response.with_throttle_time_ms(throttle_time_ms), acks)
-    }))
-}
-
-/// Joins the adjacent responses for a topic that was divided among write batches.
-fn join_split_topics(responses: &mut Vec<TopicProduceResponse>) {
-    responses.dedup_by(|part, topic| {
-        let is_same_topic = part.name == topic.name && part.topic_id == topic.topic_id;
-        if is_same_topic {
-            topic.partition_responses.append(&mut part.partition_responses);
-        }
-        is_same_topic
-    });
-}
-
-/// Admits batches of up to `largest_bytes` that must be decompressed or recompressed.
-async fn admit_converted_batches(
-    call: &ApiCall,
-    image: Arc<MetadataImage>,
-    request: ProduceRequest,
-    largest_bytes: usize,
-) -> Result<Vec<TopicAppends>, CloseConnection> {
-    let memory = &call.scope.memory;
-    let context = call.context.clone();
-    let admit = move |decompressor: &_| admit_batches(&image, &context, &request, decompressor);
-    let topics = run_decompression(memory, largest_bytes, admit).await?;
-    let admitted =
-        topics.iter().flat_map(|topic| &topic.partitions).map(PartitionAppend::size_bytes);
-    let added_bytes = admitted.sum::<usize>().saturating_sub(call.body.len());
-    memory.resize(memory.bytes() + 2 * added_bytes);
-    Ok(topics)
-}
-
-/// Divides appends into write batches, keeping their order.
-fn split_into_writes(topics: Vec<TopicAppends>) -> Vec<Vec<TopicAppends>> {
-    let mut writes = Vec::new();
-    let mut write = Vec::new();
-    let mut count = 0;
-    let mut bytes = 0;
-    for TopicAppends { name, id, partitions } in topics {
-        let mut part = Vec::new();
-        for append in partitions {
-            if count >= MAX_PARTITIONS_PER_WRITE || bytes >= MAX_BYTES_PER_WRITE {
-                write.push(TopicAppends {
-                    name: name.clone(),
-                    id,
-                    partitions: mem::take(&mut part),
-                });
-                writes.push(mem::take(&mut write));
-                count = 0;
-                bytes = 0;
-            }
-            count += 1;
-            bytes += append.size_bytes();
-            part.push(append);
-        }
-        write.push(TopicAppends { name, id, partitions: part });
-    }
-    writes.extend((!write.is_empty()).then_some(write));
-    writes
+    let first = propose(topics, false);
+    let second = (!diskless.is_empty()).then(|| propose(diskless, true));
+    std::iter::once(first).chain(second)
 }
 
 fn is_diskless(partitions: &[PartitionAppend]) -> bool {
@@ -349,11 +373,10 @@ fn is_diskless(partitions: &[PartitionAppend]) -> bool {
 
 /// Rejects the idempotent batches that should go to a new broker. Other batches are not redirected:
 /// without sequence numbers, the retry of a batch could be overtaken by the producer's next batch.
-fn redirect_idempotent_batches(
-    call: &ApiCall,
-    authorizer: &Authorizer<'_>,
-    topics: &mut [TopicAppends],
-) {
+fn redirect_idempotent_batches(call: &ApiCall, topics: &mut [TopicAppends]) {
+    let Some(leaders) = call.server.broker.leaders() else { return };
+    let image = call.server.broker.image();
+    let authorizer = call.context.authorizer(&image);
     let key = |append: &PartitionAppend| {
         let admitted = append.admitted.as_ref().ok()?;
         append.tracked.is_some().then_some((admitted.topic_id, append.partition))
@@ -362,7 +385,7 @@ fn redirect_idempotent_batches(
     let keys =
         keys.filter_map(|(id, partition)| Some((authorizer.topic_by_id(id).ok()?, partition)));
     let redirector = &call.context.connection_state.redirector;
-    let Some(moved) = redirector.take_moved(call.server.broker.leaders(), keys) else { return };
+    let Some(moved) = redirector.take_moved(Some(leaders), keys) else { return };
     for append in topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
         if key(append).is_some_and(|key| moved.contains(&key)) {
             append.admitted = Err(ResponseError::NotLeaderOrFollower.into());
@@ -449,64 +472,183 @@ fn respond(
     Err(CloseConnection(format!("produce request with acks=0 failed: {error:?}")))
 }
 
-/// Returns the size of a topic's largest batch that must be decompressed or recompressed, in bytes.
-fn largest_converted_batch(topic: &Topic, data: &TopicProduceData) -> Option<usize> {
-    let is_converted = |header: BatchHeader| {
-        header.compression != UNCOMPRESSED
-            || topic.configs.codec().is_some_and(|codec| codec.id() != UNCOMPRESSED)
+/// Returns the size of the largest batch that is too slow to validate on the connection's task, in
+/// bytes: a batch that must be decompressed or recompressed, or that is larger than a piece.
+fn largest_slow_batch(
+    authorizer: &Authorizer<'_>,
+    request: &ProduceRequest,
+    version: i16,
+) -> Option<usize> {
+    let largest_of_topic = |data: &TopicProduceData| {
+        let topic = find_topic(authorizer, data, version).ok()?;
+        let is_compressing =
+            topic.configs.codec().is_some_and(|codec| codec.id() != codec_id::NONE);
+        let is_slow = |batch: &&[u8]| {
+            batch::read_header(batch).is_some_and(|header| {
+                is_compressing || header.compression != codec_id::NONE || batch.len() > PIECE_BYTES
+            })
+        };
+        let batches = data.partition_data.iter().filter_map(|data| data.records.as_deref());
+        batches.filter(is_slow).map(<[_]>::len).max()
     };
-    let batches = data.partition_data.iter().filter_map(|data| data.records.as_deref());
-    batches
-        .filter(|batch| batch::read_header(batch).is_some_and(is_converted))
-        .map(<[_]>::len)
-        .max()
+    request.topic_data.iter().filter_map(largest_of_topic).max()
 }
 
-/// Authorizes and validates all batches, and recompresses those whose topic uses another codec.
-fn admit_batches(
+/// Authorizes and validates the batches from `start` on, and recompresses those whose topic uses
+/// another codec. Stops after [`ROUND_BYTES`].
+fn admit_round(
     image: &MetadataImage,
     context: &RequestContext,
     request: &ProduceRequest,
+    start: RequestPosition,
     decompressor: &Decompressor,
-) -> Vec<TopicAppends> {
-    let authorizer = context.authorizer(image);
-    let transactional_id = request.transactional_id.as_ref();
-    // As in Kafka, the id of a request without transactional batches is ignored.
-    let transaction_authorized = transactional_id
-        .filter(|_| has_transactional_batch(request))
-        .map_or(Ok(()), |id| authorizer.authorize_transactional_id(id));
-    let now_ms = system::now().time_ms;
-    let mut recompressed_bytes = 0;
-    let mut record_errors_left = MAX_RECORD_ERRORS;
-    let mut admit = |topic: &Topic, partition, records: &Bytes, invalid_records: &mut Vec<_>| {
+) -> Round {
+    let mut admission = Admission::new(image, context, request, decompressor);
+    let mut topics = Vec::with_capacity(request.topic_data.len() - start.topic);
+    let mut next = None;
+    for (topic_index, data) in request.topic_data.iter().enumerate().skip(start.topic) {
+        let first = if topic_index == start.topic { start.partition } else { 0 };
+        let topic = admission.find_topic(data);
+        let mut partitions = Vec::with_capacity(data.partition_data.len() - first);
+        for (index, partition) in data.partition_data.iter().enumerate().skip(first) {
+            if decompressor.total_bytes() >= ROUND_BYTES || decompressor.is_canceled() {
+                next = Some(RequestPosition { topic: topic_index, partition: index });
+                break;
+            }
+            partitions.push(admission.admit_partition(data, topic, partition));
+        }
+        partitions.shrink_to_fit();
+        // The name is copied, because a slice would keep the whole request in memory.
+        let name = TopicName(copy_str(&data.name));
+        topics.push(TopicAppends { name, id: data.topic_id, partitions });
+        if next.is_some() {
+            break;
+        }
+    }
+    topics.shrink_to_fit();
+    let permissions_version = image.permissions_version();
+    Round { topics, permissions_version, growth_bytes: admission.growth_bytes, next }
+}
+
+/// The admission of the batches of one round.
+struct Admission<'a> {
+    authorizer: Authorizer<'a>,
+    context: &'a RequestContext,
+    request: &'a ProduceRequest,
+    decompressor: &'a Decompressor,
+    /// Whether the client may use the request's transactional id.
+    transaction_access: Result<(), ResponseError>,
+    now_ms: u64,
+    /// Counts down from [`MAX_RECORD_ERRORS`].
+    record_errors_left: usize,
+    growth_bytes: usize,
+}
+
+impl<'a> Admission<'a> {
+    fn new(
+        image: &'a MetadataImage,
+        context: &'a RequestContext,
+        request: &'a ProduceRequest,
+        decompressor: &'a Decompressor,
+    ) -> Self {
+        let authorizer = context.authorizer(image);
+        // As in Kafka, the id of a request without transactional batches is ignored.
+        let transactional_id =
+            request.transactional_id.as_ref().filter(|_| has_transactional_batch(request));
+        Self {
+            authorizer,
+            context,
+            request,
+            decompressor,
+            transaction_access: transactional_id
+                .map_or(Ok(()), |id| authorizer.authorize_transactional_id(id)),
+            now_ms: system::now().time_ms,
+            record_errors_left: MAX_RECORD_ERRORS,
+            growth_bytes: 0,
+        }
+    }
+
+    /// `Produce` never auto-creates topics. Otherwise a producer could recreate a deleted topic.
+    fn find_topic(&self, data: &TopicProduceData) -> Result<&'a Topic, ResponseError> {
+        self.transaction_access?;
+        find_topic(&self.authorizer, data, self.context.version)
+    }
+
+    /// Admits a partition's batch, and tracks it unless its producer will not retry it.
+    fn admit_partition(
+        &mut self,
+        topic_data: &TopicProduceData,
+        topic: Result<&Topic, ResponseError>,
+        data: &PartitionProduceData,
+    ) -> PartitionAppend {
+        let partition = data.index;
+        let no_records = Bytes::new();
+        let records = data.records.as_ref().unwrap_or(&no_records);
+        let mut invalid_records = Vec::new();
+        let admitted = topic
+            .map_err(PartitionError::from)
+            .and_then(|topic| self.admit_batch(topic, partition, records, &mut invalid_records));
+        let producer = match &admitted {
+            Ok(admitted) => admitted.header.producer,
+            Err(PartitionError { error, .. }) if error.is_retriable() => {
+                batch::read_header(records).and_then(|header| header.producer)
+            }
+            Err(_) => None,
+        };
+        let tracked = producer.map(|producer| {
+            let batches = &self.context.connection_state.producer_history.batches;
+            let topic = (topic_data.name.as_str(), topic_data.topic_id);
+            batches.track(producer, topic, partition, self.context.scope.waiting_since)
+        });
+        PartitionAppend { partition, tracked, invalid_records, admitted }
+    }
+
+    /// Validates a batch. If some of its records are to blame for an error, lists their indexes in
+    /// `invalid_records`.
+    fn admit_batch(
+        &mut self,
+        topic: &Topic,
+        partition: i32,
+        records: &Bytes,
+        invalid_records: &mut Vec<u32>,
+    ) -> Result<AdmittedBatch, PartitionError> {
+        let Self { context, request, decompressor, now_ms, .. } = *self;
         let log = topic.log_name(partition).ok_or(UNKNOWN_PARTITION)?;
         if !(-1..=1).contains(&request.acks) {
             return Err((ResponseError::InvalidRequiredAcks, "acks must be 0, 1 or -1").into());
         }
-        let batch = validate_batch(records, &topic.configs, context.version, now_ms, decompressor)?;
-        if batch.header.is_transactional && transactional_id.is_none() {
-            return Err(NO_TRANSACTIONAL_ID.into());
+        // Only the header of such a batch has been read.
+        if records.len() == batch::HEADER_BYTES
+            && batch::declared_size(records)
+                > context.scope.memory.account().pools().max_batch_bytes
+        {
+            return Err(TOO_LARGE_FOR_BUDGET.into());
         }
-        if batch.is_recompressed {
-            recompressed_bytes += batch.bytes.len();
-            decompressor.check_size(recompressed_bytes).map_err(|_| TOO_LARGE_TO_CONVERT)?;
+        let batch = validate_batch(records, &topic.configs, context.version, now_ms, decompressor)?;
+        if batch.header.is_transactional && request.transactional_id.is_none() {
+            return Err(NO_TRANSACTIONAL_ID.into());
         }
 
         let validated = validate_against_configs(topic, &batch).map_err(PartitionError::from);
         let validated =
             validated.and_then(|()| validate_timestamps(&topic.configs, &batch, now_ms));
-        match validated {
-            Err(PartitionError { error: ResponseError::InvalidRecord, .. }) => {
-                invalid_records
-                    .extend(batch.keyless.into_iter().flatten().take(record_errors_left));
+        if let Err(failure) = validated {
+            let count = self.record_errors_left;
+            match failure.error {
+                ResponseError::InvalidRecord => {
+                    invalid_records.extend(batch.keyless.into_iter().flatten().take(count));
+                }
+                ResponseError::InvalidTimestamp => {
+                    invalid_records.extend(batch.mistimed.into_iter().take(count));
+                }
+                _ => {}
             }
-            Err(PartitionError { error: ResponseError::InvalidTimestamp, .. }) => {
-                invalid_records.extend(batch.mistimed.into_iter().take(record_errors_left));
-            }
-            _ => {}
+            self.record_errors_left -= invalid_records.len();
+            return Err(failure);
         }
-        record_errors_left -= invalid_records.len();
-        validated.map(|()| AdmittedBatch {
+
+        self.growth_bytes += batch.bytes.len().saturating_sub(records.len());
+        Ok(AdmittedBatch {
             header: batch.header,
             size_bytes: batch.bytes.len(),
             bytes: batch.bytes,
@@ -518,45 +660,7 @@ fn admit_batches(
             append_time_ms: None,
             log_start_offset: 0,
         })
-    };
-
-    let no_records = Bytes::new();
-    let topics = request.topic_data.iter().map(|data| {
-        let TopicProduceData { name, topic_id, partition_data, .. } = data;
-        // Produce never auto-creates topics. Otherwise a producer could recreate a deleted
-        // topic.
-        let topic =
-            transaction_authorized.and_then(|()| find_topic(&authorizer, data, context.version));
-        let partitions = partition_data.iter().map(|data| {
-            let partition = data.index;
-            let records = data.records.as_ref().unwrap_or(&no_records);
-            let mut invalid_records = Vec::new();
-            let topic = topic.map_err(PartitionError::from);
-            let admitted =
-                topic.and_then(|topic| admit(topic, partition, records, &mut invalid_records));
-            let producer = match &admitted {
-                Ok(admitted) => admitted.header.producer,
-                Err(PartitionError { error, .. }) if error.is_retriable() => {
-                    batch::read_header(records).and_then(|header| header.producer)
-                }
-                Err(_) => None,
-            };
-            let tracked = producer.map(|producer| {
-                let batches = &context.connection_state.producer_history.batches;
-                let topic = (name.as_str(), *topic_id);
-                batches.track(producer, topic, partition, context.scope.waiting_since)
-            });
-            PartitionAppend { partition, tracked, invalid_records, admitted }
-        });
-        let partitions = partitions.collect();
-        // The name is copied, because a slice would keep the whole request in memory.
-        TopicAppends { name: TopicName(copy_str(name)), id: *topic_id, partitions }
-    });
-    let topics = topics.collect();
-    // The connection's reader charges the history too, but the reader may have stopped while this
-    // function ran on another thread.
-    context.connection_state.producer_history.charge(context.scope.memory.account());
-    topics
+    }
 }
 
 /// Validates a batch, fixes its max timestamp, and recompresses it if `codec` differs from its own
@@ -569,7 +673,7 @@ fn validate_batch(
     decompressor: &Decompressor,
 ) -> Result<ValidatedBatch, StaticApiError> {
     let mut header = batch::validate(received)?;
-    if header.compression == ZSTD && version < FIRST_VERSION_WITH_ZSTD {
+    if header.compression == codec_id::ZSTD && version < FIRST_VERSION_WITH_ZSTD {
         let reason = "zstd compression requires Produce version 7 or later";
         return Err((ResponseError::UnsupportedCompressionType, reason));
     }
@@ -579,7 +683,7 @@ fn validate_batch(
     );
     let records =
         decompressor.decompress(&header, received).map_err(|error| match error.kind() {
-            io::ErrorKind::FileTooLarge => TOO_LARGE_TO_CONVERT,
+            io::ErrorKind::FileTooLarge => TOO_LARGE_FOR_BUDGET,
             _ => invalid_records,
         })?;
     let RecordsSummary { keyless, min_time_ms, max_time_ms } =
@@ -587,7 +691,7 @@ fn validate_batch(
 
     let max_record_bytes = configs.max_decompressed_message_bytes();
     let each_record = RecordIter::new(header, &records);
-    if header.compression != UNCOMPRESSED
+    if header.compression != codec_id::NONE
         && records.len() > max_record_bytes
         && each_record.clone().any(|record| record.content.len() > max_record_bytes)
     {
@@ -615,19 +719,15 @@ fn validate_batch(
         Codec::from_id(header.compression)
             .filter(|_| is_concatenated(&header, received, records.len()))
     });
-    let recompressed = codec
-        .map(|codec| {
-            decompressor.check_size(records.len())?;
-            codec.recompress_unless(&bytes, &records, || decompressor.is_canceled())
-        })
-        .transpose();
-    let recompressed = recompressed.map_err(|_| TOO_LARGE_TO_CONVERT)?.map(Bytes::from);
+    let is_canceled = || decompressor.is_canceled();
+    let recompressed =
+        codec.map(|codec| codec.recompress_unless(&bytes, &records, is_canceled)).transpose();
+    let recompressed = recompressed.map_err(|_| TOO_LARGE_FOR_BUDGET)?.map(Bytes::from);
     drop(records);
 
-    let is_recompressed = recompressed.is_some();
     let bytes = recompressed.unwrap_or(bytes);
     let max_bytes = bytes.len().max(received.len());
-    Ok(ValidatedBatch { header, bytes, max_bytes, is_recompressed, min_time_ms, keyless, mistimed })
+    Ok(ValidatedBatch { header, bytes, max_bytes, min_time_ms, keyless, mistimed })
 }
 
 impl PartitionAppend {

@@ -103,7 +103,7 @@ pub(crate) fn prefetch(call: &ApiCall, log: Box<str>, next: Offset) {
 fn prefetch_span(read: ReadPlan, account: &Arc<Account>) -> Option<Offset> {
     // A batch can be far larger than a span, and is held twice while it is read.
     let bytes = 2 * (read.size_bytes() + read.max_excess_bytes());
-    let _memory = account.try_reserve_spare(lossless_cast(bytes))?;
+    let _memory = account.try_charge_spare(lossless_cast(bytes))?;
     read.fetch().ok()?.next_offset()
 }
 
@@ -112,16 +112,18 @@ mod tests {
     use straum_engine::{Engine, Now};
 
     use super::*;
-    use crate::limits::memory::{MemoryBudget, PinnedMemory};
+    use crate::limits::allotments::MemoryAllotments;
+    use crate::limits::memory::MemoryPools;
+    use crate::limits::pool::ClientKey;
 
     #[test]
     fn batch_is_prefetched_only_if_there_is_memory_for_it() {
         let mut engine = Engine::in_memory();
         engine.append("a", &vec![0; 8 << 20]).unwrap();
         _ = engine.sync(Now { time_ms: 0, elapsed_ms: 0 }).unwrap();
-        for (capacity_bytes, end) in [(48 << 20, None), (128 << 20, Some(1))] {
-            let budget = MemoryBudget::new(capacity_bytes, PinnedMemory::default());
-            let account = budget.open_account("client".into(), 1);
+        for (budget_bytes, end) in [(256 << 20, None), (4_096 << 20, Some(1))] {
+            let pools = MemoryPools::new(&MemoryAllotments::new(budget_bytes));
+            let account = Account::new(&pools, ClientKey(1));
             let read = engine.read("a", 0, SPAN_BYTES, &mut ReadBudget::new(SPAN_BYTES, 0));
             assert_eq!(prefetch_span(read.unwrap(), &account), end);
         }

@@ -6,7 +6,7 @@ use straum_engine::{
 };
 use straum_protocol::convert::lossless_cast;
 
-use crate::limits::memory::Reservation;
+use crate::limits::memory::RequestMemory;
 
 /// The memory of an aborted transaction in a list and in a response, in bytes.
 pub(crate) const ABORTED_BYTES: usize = 48;
@@ -57,7 +57,7 @@ impl TransactionalReadPlan {
     ///
     /// # Errors
     /// Fails if storage cannot be read. A retry may succeed.
-    pub(crate) fn fetch(self, memory: &Reservation) -> TransactionalRead<Payloads> {
+    pub(crate) fn fetch(self, memory: &RequestMemory) -> TransactionalRead<Payloads> {
         let records_bytes = self.records.size_bytes();
         let records = self.records.fetch()?;
         let aborted = list_aborted(self.aborted, records.next_offset(), records_bytes, memory)?;
@@ -69,7 +69,7 @@ impl TransactionalReadPlan {
     ///
     /// # Errors
     /// Fails if storage cannot be read. A retry may succeed.
-    pub(crate) fn locate(self, memory: &Reservation) -> TransactionalRead<LocatedPayloads> {
+    pub(crate) fn locate(self, memory: &RequestMemory) -> TransactionalRead<LocatedPayloads> {
         let records_bytes = self.records.size_bytes();
         let records = self.records.locate()?;
         let aborted = list_aborted(self.aborted, records.next_offset(), records_bytes, memory)?;
@@ -83,7 +83,7 @@ fn list_aborted(
     search: Option<AbortedTransactionSearch>,
     end: Option<Offset>,
     records_bytes: u64,
-    memory: &Reservation,
+    memory: &RequestMemory,
 ) -> Result<Option<Vec<AbortedTransaction>>, ReadError> {
     let Some(search) = search else { return Ok(Some(Vec::new())) };
     let negligible_bytes = NEGLIGIBLE_BYTES + lossless_cast::<_, usize>(records_bytes / 4);
@@ -95,13 +95,10 @@ fn list_aborted(
         let bytes = found.len() * ABORTED_BYTES;
         if bytes > negligible_bytes + reserved_bytes {
             let step_bytes = ABORTED_BYTES.max(bytes / 8);
-            has_memory = memory.try_grow(step_bytes);
+            has_memory = memory.try_grow_response(step_bytes);
             reserved_bytes += usize::from(has_memory) * step_bytes;
         }
         has_memory
     })?;
-    if !has_memory {
-        memory.shrink(reserved_bytes); // Leave the memory to the other partitions.
-    }
     Ok(has_memory.then_some(found))
 }

@@ -17,11 +17,11 @@ use kafka_protocol::protocol::StrBytes;
 use straum_engine::WriteBatch;
 use straum_protocol::scram::{MAX_ITERATIONS, MIN_ITERATIONS, ScramCredential, ScramMechanism};
 
-use crate::api::admin::{
-    AdminOperation, MAX_CHANGES_PER_WRITE, MAX_TIMEOUT_MS, check_change_count,
-};
 use crate::api::call::{ApiCall, CloseConnection, RequestContext};
 use crate::api::errors::{ApiError, ErrorFields};
+use crate::api::write::{
+    AdminOperation, MAX_CHANGES_PER_WRITE, MAX_TIMEOUT_MS, check_change_count,
+};
 use crate::audit::AuditedChange;
 use crate::metadata::credentials::encode_credential;
 use crate::metadata::credentials::{self, ScramUsers};
@@ -48,15 +48,14 @@ pub(crate) async fn handle(
 ) -> Result<AlterUserScramCredentialsResponse, CloseConnection> {
     let admin = AdminOperation::start(&call, MAX_TIMEOUT_MS).await?;
     let mut audits = start_audits(&call, &request);
+    // If the write as a whole fails, the users who have an error of their own keep that error.
+    let (_, validated) = plan_changes(&call.server.broker.image(), &request, &call.context);
     let changed = admin.propose(|image| {
         check_change_count(user_names(&request).count())?;
         Ok(plan_changes(image, &request, &call.context))
     });
     let changed = changed.await;
     let outcomes = changed.unwrap_or_else(|error| {
-        // The write as a whole failed. Plan again only to learn which users have an error of their
-        // own. They keep it, and the others get the write's error.
-        let (_, validated) = plan_changes(admin.image(), &request, &call.context);
         validated.into_iter().map(|(name, valid)| (name, valid.and(Err(error.clone())))).collect()
     });
     let results = outcomes.into_iter().map(|(name, outcome)| {
@@ -108,10 +107,6 @@ fn plan_changes<'a>(
     if let Err(error) = context.authorizer(image).authorize_user_changes() {
         let names: BTreeSet<_> = user_names(request).collect();
         return (batch, names.into_iter().map(|name| (name, Err(ApiError::from(error)))).collect());
-    }
-    if !request.upsertions.is_empty() {
-        // An upsertion that is applied late must not undo a deletion that came in between.
-        image.require_no_revocation(&mut batch);
     }
 
     let users = image.users();

@@ -10,9 +10,9 @@ use straum_protocol::acl::{
 };
 
 use super::describe_acls::authorize_acl_request;
-use crate::api::admin::{self, AdminOperation, MAX_CHANGES_PER_WRITE, MAX_TIMEOUT_MS};
 use crate::api::call::{ApiCall, CloseConnection};
 use crate::api::errors::{ApiError, ErrorFields};
+use crate::api::write::{self, AdminOperation, MAX_CHANGES_PER_WRITE, MAX_TIMEOUT_MS};
 use crate::api::write_batch::size_limited_write_batch;
 use crate::audit::AuditedChange;
 use crate::metadata::{acls, registers};
@@ -22,7 +22,7 @@ pub(crate) async fn handle(
     request: CreateAclsRequest,
 ) -> Result<CreateAclsResponse, CloseConnection> {
     let admin = AdminOperation::start(&call, MAX_TIMEOUT_MS).await?;
-    let authorized = authorize_acl_request(&call.context.authorizer(admin.image()));
+    let authorized = authorize_acl_request(&call.context.authorizer(&call.server.broker.image()));
     let bindings = request
         .creations
         .iter()
@@ -37,15 +37,22 @@ pub(crate) async fn handle(
             // Authorize again, because a revocation is what causes a retry.
             authorize_acl_request(&call.context.authorizer(image))?;
             let mut batch = size_limited_write_batch();
-            image.require_no_revocation(&mut batch);
             for binding in bindings.iter().flatten() {
                 batch.push(&registers::set_register(&acls::register_name(binding), b""));
+            }
+            // A new binding can end a permission too, and must then stop the writes in flight.
+            let may_revoke = |binding: &AclBinding| {
+                binding.entry.permission == Permission::Deny
+                    || image.acls().allows_if_no_acl_found()
+            };
+            if bindings.iter().flatten().any(may_revoke) {
+                batch.push(&registers::set_register(registers::REVOCATIONS, b""));
             }
             Ok((batch, ()))
         });
         let created = created.await;
         for audit in audits {
-            audit.finish(admin::error_code(&created));
+            audit.finish(write::error_code(&created));
         }
         results.extend(bindings.iter().map(|binding| {
             let result = binding.as_ref().and(created.as_ref()).copied().map_err(Clone::clone);

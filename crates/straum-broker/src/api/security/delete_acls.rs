@@ -9,16 +9,18 @@ use kafka_protocol::messages::delete_acls_response::{
     DeleteAclsFilterResult, DeleteAclsMatchingAcl,
 };
 use kafka_protocol::messages::{DeleteAclsRequest, DeleteAclsResponse};
+use straum_engine::WriteBatch;
 use straum_protocol::acl::{AclBinding, AclBindingFilter};
 
 use super::create_acls::audit_binding;
 use super::describe_acls::authorize_acl_request;
-use crate::api::admin::{self, AdminOperation, MAX_TIMEOUT_MS, check_change_count};
-use crate::api::call::{ApiCall, CloseConnection};
+use crate::api::call::{ApiCall, CloseConnection, RequestContext};
 use crate::api::errors::ApiError;
 use crate::api::wire::{to_wire_message, to_wire_string};
+use crate::api::write::{self, AdminOperation, MAX_TIMEOUT_MS, check_change_count};
 use crate::api::write_batch::size_limited_write_batch;
 use crate::audit::AuditedChange;
+use crate::metadata::image::MetadataImage;
 use crate::metadata::{acls, registers};
 
 /// The maximum number of bindings that the filters of a request match, in total. Kafka allows
@@ -28,6 +30,14 @@ const MAX_DELETED_BINDINGS: usize = 2_000;
 /// A binding counts once more toward that limit for each multiple of this size, in bytes.
 const BINDING_BYTES: usize = 512;
 
+/// What a write batch deletes.
+struct Deletion {
+    /// The result of each filter.
+    results: Vec<DeleteAclsFilterResult>,
+    /// The distinct bindings that the filters match.
+    bindings: Vec<AclBinding>,
+}
+
 pub(crate) async fn handle(
     call: ApiCall,
     request: DeleteAclsRequest,
@@ -35,62 +45,77 @@ pub(crate) async fn handle(
     let admin = AdminOperation::start(&call, MAX_TIMEOUT_MS).await?;
     let filters: Vec<_> = request.filters.iter().map(to_acl_filter).collect();
     let audits = Mutex::new(Vec::new());
-    let deleted = admin.propose_large(|image| {
+    let start_audits = |deletion: &Deletion| {
         // Any events are from an earlier attempt, which met a conflict and deleted nothing.
         let mut audits = audits.lock().unwrap_or_else(PoisonError::into_inner);
         audits.drain(..).for_each(AuditedChange::cancel);
-        authorize_acl_request(&call.context.authorizer(image))?;
-        check_change_count(filters.len())?;
+        audits.extend(deletion.bindings.iter().map(|binding| audit_binding(&call, binding)));
+    };
+    let deleted = admin
+        .propose_in_slot(
+            move |image, context| plan_deletion(image, context, &filters),
+            start_audits,
+        )
+        .await;
 
-        let mut batch = size_limited_write_batch();
-        let mut deleted = BTreeSet::new();
-        let mut match_count = 0;
-        let results = filters.iter().map(|filter| {
-            let result = DeleteAclsFilterResult::default();
-            if filter.has_unknown_code() {
-                return result
-                    .with_error_code(ResponseError::InvalidRequest.code())
-                    .with_error_message(Some(to_wire_string("the filter has an unknown code")));
-            }
-            let matching = image.acls().matching_bindings(filter);
-            let matching = matching.take_while(|(AclBinding { resources, entry }, _)| {
-                let bytes = resources.name.len() + entry.principal.len() + entry.host.len();
-                match_count += 1 + bytes / BINDING_BYTES;
-                match_count <= MAX_DELETED_BINDINGS
-            });
-            let matching = matching.map(|(binding, version)| {
-                if deleted.insert(binding) {
-                    let register = acls::register_name(binding);
-                    batch.require_version(&register, version);
-                    batch.push(&registers::delete_register(&register));
-                }
-                to_matching_acl(binding)
-            });
-            result.with_matching_acls(matching.collect())
-        });
-        let results = results.collect();
-        if match_count > MAX_DELETED_BINDINGS {
-            let reason = format!(
-                "the filters match more than {MAX_DELETED_BINDINGS} ACLs: use narrower filters"
-            );
-            return Err(ApiError::new(ResponseError::InvalidRequest, reason));
-        }
-        // Record a revocation even without a match. The creation of a matching binding may be
-        // delayed at another broker, and must not take effect after this deletion.
-        batch.push(&registers::set_register(registers::REVOCATIONS, b""));
-        audits.extend(deleted.into_iter().map(|binding| audit_binding(&call, binding)));
-        Ok((batch, results))
-    });
-
-    let deleted = deleted.await;
     for audit in audits.into_inner().unwrap_or_else(PoisonError::into_inner) {
-        audit.finish(admin::error_code(&deleted));
+        audit.finish(write::error_code(&deleted));
     }
-    let results = deleted.unwrap_or_else(|ApiError { error, reason }| {
-        let result = DeleteAclsFilterResult::default().with_error_code(error.code());
-        vec![result.with_error_message(Some(to_wire_message(&reason))); filters.len()]
-    });
+    let results = match deleted {
+        Ok(deletion) => deletion.results,
+        Err(ApiError { error, reason }) => {
+            let result = DeleteAclsFilterResult::default().with_error_code(error.code());
+            vec![result.with_error_message(Some(to_wire_message(&reason))); request.filters.len()]
+        }
+    };
     Ok(DeleteAclsResponse::default().with_filter_results(results))
+}
+
+fn plan_deletion(
+    image: &MetadataImage,
+    context: &RequestContext,
+    filters: &[AclBindingFilter],
+) -> Result<(WriteBatch, Deletion), ApiError> {
+    authorize_acl_request(&context.authorizer(image))?;
+    check_change_count(filters.len())?;
+
+    let mut batch = size_limited_write_batch();
+    let mut deleted = BTreeSet::new();
+    let mut match_count = 0;
+    let results = filters.iter().map(|filter| {
+        let result = DeleteAclsFilterResult::default();
+        if filter.has_unknown_code() {
+            return result
+                .with_error_code(ResponseError::InvalidRequest.code())
+                .with_error_message(Some(to_wire_string("the filter has an unknown code")));
+        }
+        let matching = image.acls().matching_bindings(filter);
+        let matching = matching.take_while(|(AclBinding { resources, entry }, _)| {
+            let bytes = resources.name.len() + entry.principal.len() + entry.host.len();
+            match_count += 1 + bytes / BINDING_BYTES;
+            match_count <= MAX_DELETED_BINDINGS
+        });
+        let matching = matching.map(|(binding, version)| {
+            if deleted.insert(binding) {
+                let register = acls::register_name(binding);
+                batch.require_version(&register, version);
+                batch.push(&registers::delete_register(&register));
+            }
+            to_matching_acl(binding)
+        });
+        result.with_matching_acls(matching.collect())
+    });
+    let results = results.collect();
+    if match_count > MAX_DELETED_BINDINGS {
+        let reason = format!(
+            "the filters match more than {MAX_DELETED_BINDINGS} ACLs: use narrower filters"
+        );
+        return Err(ApiError::new(ResponseError::InvalidRequest, reason));
+    }
+    // Record a revocation even without a match. The creation of a matching binding may be
+    // delayed at another broker, and must not take effect after this deletion.
+    batch.push(&registers::set_register(registers::REVOCATIONS, b""));
+    Ok((batch, Deletion { results, bindings: deleted.into_iter().cloned().collect() }))
 }
 
 fn to_acl_filter(requested: &DeleteAclsFilter) -> AclBindingFilter {

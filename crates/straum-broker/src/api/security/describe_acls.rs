@@ -7,17 +7,18 @@ use kafka_protocol::messages::describe_acls_response::{AclDescription, DescribeA
 use kafka_protocol::messages::{DescribeAclsRequest, DescribeAclsResponse};
 use straum_protocol::acl::{AccessControlEntry, AclBinding, AclBindingFilter};
 
-use crate::api::call::{ClusterView, RequestContext};
+use crate::api::call::RequestContext;
 use crate::api::errors::{ApiError, ErrorFields};
+use crate::api::read::ClusterView;
 use crate::api::wire::to_wire_string;
 use crate::auth::authorizer::Authorizer;
 
 pub(crate) fn handle(
-    view: &ClusterView,
+    view: &ClusterView<'_>,
     request: &DescribeAclsRequest,
     context: &RequestContext,
 ) -> DescribeAclsResponse {
-    let authorized = authorize_acl_request(&context.authorizer(&view.image));
+    let authorized = authorize_acl_request(&context.authorizer(view.image));
     if let Err(error) = authorized {
         let error = ErrorFields::from(error);
         let response = DescribeAclsResponse::default().with_error_code(error.code);

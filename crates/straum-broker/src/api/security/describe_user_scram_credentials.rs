@@ -12,17 +12,18 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 use straum_protocol::scram::ScramMechanism;
 
-use crate::api::call::{ClusterView, RequestContext};
+use crate::api::call::RequestContext;
 use crate::api::errors::{ApiError, ErrorFields};
+use crate::api::read::ClusterView;
 use crate::api::wire::to_wire_string;
 use crate::metadata::credentials::ScramUsers;
 
 pub(crate) fn handle(
-    view: &ClusterView,
+    view: &ClusterView<'_>,
     request: &DescribeUserScramCredentialsRequest,
     context: &RequestContext,
 ) -> DescribeUserScramCredentialsResponse {
-    if let Err(error) = context.authorizer(&view.image).authorize_cluster() {
+    if let Err(error) = context.authorizer(view.image).authorize_cluster() {
         return DescribeUserScramCredentialsResponse::default().with_error_code(error.code());
     }
     let users = view.image.users();

@@ -16,9 +16,9 @@ use kafka_protocol::messages::{
 use straum_engine::WriteBatch;
 
 use super::replicas::validate_assignment;
-use crate::api::admin::{self, AdminOperation};
 use crate::api::call::{ApiCall, CloseConnection};
 use crate::api::errors::{ApiError, ErrorFields};
+use crate::api::write::{self, AdminOperation};
 use crate::audit::{self, AuditedChange};
 use crate::metadata::acls::Resource;
 use crate::metadata::image::MetadataImage;
@@ -34,10 +34,10 @@ pub(crate) async fn handle(
     let mut response = AlterPartitionReassignmentsResponse::default()
         .with_allow_replication_factor_change(may_resize)
         .with_error_message(None);
-    if let Err(error) = call.context.authorizer(admin.image()).authorize_cluster() {
+    if let Err(error) = call.context.authorizer(&call.server.broker.image()).authorize_cluster() {
         return Ok(response.with_error_code(error.code()));
     }
-    let nodes = call.cluster_view().await?.nodes;
+    let nodes = call.live_brokers().await?.nodes;
     // A topic may be listed more than once, but is written once.
     let mut topics = BTreeMap::<_, Vec<_>>::new();
     for topic in request.topics {
@@ -52,7 +52,7 @@ pub(crate) async fn handle(
         let results = results.unwrap_or_else(|error| vec![Err(error); topic.partitions.len()]);
         // The topic has changed if any of its partitions has.
         let outcome = results.iter().find(|result| result.is_ok()).or(results.first());
-        audit.unless(outcome.is_none()).finish(outcome.map_or(0, admin::error_code));
+        audit.unless(outcome.is_none()).finish(outcome.map_or(0, write::error_code));
         let partitions = topic.partitions.iter().zip(results).map(|(partition, result)| {
             let error = ErrorFields::from(result);
             ReassignablePartitionResponse::default()

@@ -8,10 +8,10 @@ use straum_engine::WriteBatch;
 
 use super::mutation_quota::MutationQuota;
 use super::replicas::validate_assignment;
-use crate::api::admin::{AdminOperation, partition_limit_error, run_concurrently};
 use crate::api::call::{ApiCall, CloseConnection};
 use crate::api::duplicates::find_duplicates;
 use crate::api::errors::{ApiError, ErrorFields};
+use crate::api::write::{AdminOperation, partition_limit_error, run_concurrently};
 use crate::metadata::acls::Resource;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::{Node, advertised_replicas};
@@ -25,12 +25,12 @@ pub(crate) async fn handle(
     request: CreatePartitionsRequest,
 ) -> Result<CreatePartitionsResponse, CloseConnection> {
     let admin = &AdminOperation::start(&call, request.timeout_ms).await?;
-    let nodes = &call.cluster_view().await?.nodes;
+    let nodes = &call.live_brokers().await?.nodes;
     let duplicates = find_duplicates(request.topics.iter().map(|topic| &topic.name));
     let call = &call;
     let validate_only = request.validate_only;
     let is_strict = call.context.version >= FIRST_VERSION_WITH_QUOTA_ERROR;
-    let quota = &MutationQuota::new(call, admin.image(), is_strict);
+    let quota = &MutationQuota::new(call, is_strict);
 
     let mut changes = Vec::new();
     for topic in request.topics.iter().filter(|topic| !duplicates.contains(&topic.name)) {
@@ -47,7 +47,7 @@ pub(crate) async fn handle(
             result
         });
     }
-    let mut results = run_concurrently(call, changes).await?;
+    let mut results = run_concurrently(changes).await;
     results.extend(duplicates.iter().map(|name| {
         let reason = "duplicate topic name in request";
         topic_result(name, Err(ApiError::new(ResponseError::InvalidRequest, reason)))

@@ -16,16 +16,17 @@ use uuid::Uuid;
 
 use super::mutation_quota::MutationQuota;
 use super::replicas::{validate_assignment, validate_factor};
-use crate::api::admin::{AdminOperation, partition_limit_error, run_concurrently};
 use crate::api::call::{ApiCall, CloseConnection};
 use crate::api::configs::incremental_alter_configs::{describe_change, require_value};
 use crate::api::configs::resources::config_source_code;
 use crate::api::duplicates::find_duplicates;
 use crate::api::errors::ApiError;
 use crate::api::wire::{to_wire_message, to_wire_string};
+use crate::api::write::{AdminOperation, partition_limit_error, run_concurrently};
 use crate::audit;
 use crate::auth::authorizer::Authorizer;
 use crate::metadata::acls::Resource;
+use crate::metadata::batch_limit;
 use crate::metadata::config_defs::CONFIG_DEFS;
 use crate::metadata::configs::{ConfigChange, ConfigMap, ConfigSource, TopicConfigs};
 use crate::metadata::image::MetadataImage;
@@ -47,12 +48,12 @@ pub(crate) async fn handle(
     request: CreateTopicsRequest,
 ) -> Result<CreateTopicsResponse, CloseConnection> {
     let admin = &AdminOperation::start(&call, request.timeout_ms).await?;
-    let nodes = &call.cluster_view().await?.nodes;
+    let nodes = &call.live_brokers().await?.nodes;
     let duplicates = find_duplicates(request.topics.iter().map(|topic| &topic.name));
     let call = &call;
     let validate_only = request.validate_only;
     let is_strict = call.context.version >= FIRST_VERSION_WITH_QUOTA_ERROR;
-    let quota = &MutationQuota::new(call, admin.image(), is_strict);
+    let quota = &MutationQuota::new(call, is_strict);
 
     let mut creations = Vec::new();
     for topic in request.topics.iter().filter(|topic| !duplicates.contains(&topic.name)) {
@@ -68,15 +69,26 @@ pub(crate) async fn handle(
                 error_result(&topic.name, error, &reason)
             });
             audit.finish(result.error_code);
+            if result.error_code == 0 && !validate_only {
+                report_batch_limit(call, topic);
+            }
             result
         });
     }
-    let mut results = run_concurrently(call, creations).await?;
+    let mut results = run_concurrently(creations).await;
     let reason = "duplicate topic name in request";
     results.extend(
         duplicates.iter().map(|name| error_result(name, ResponseError::InvalidRequest, reason)),
     );
     Ok(CreateTopicsResponse::default().with_topics(results).with_throttle_time_ms(quota.throttle()))
+}
+
+fn report_batch_limit(call: &ApiCall, topic: &CreatableTopic) {
+    let memory = call.server.broker.memory();
+    for CreatableTopicConfig { name, value, .. } in &topic.configs {
+        let value = value.as_deref().unwrap_or_default();
+        batch_limit::check_config(Resource::Topic(&topic.name), name, value, memory);
+    }
 }
 
 fn describe_for_audit(topic: &CreatableTopic) -> String {

@@ -6,13 +6,14 @@ use kafka_protocol::messages::delete_topics_response::DeletableTopicResult;
 use kafka_protocol::messages::{DeleteTopicsRequest, DeleteTopicsResponse, TopicName};
 use straum_engine::{Command, WriteBatch};
 use straum_protocol::acl::Operation;
+use uuid::Uuid;
 
 use super::mutation_quota::MutationQuota;
-use crate::api::admin::{AdminOperation, run_concurrently};
 use crate::api::call::{ApiCall, CloseConnection};
 use crate::api::duplicates::find_duplicates;
 use crate::api::errors::ApiError;
 use crate::api::wire::to_wire_string;
+use crate::api::write::{AdminOperation, run_concurrently};
 use crate::audit::AuditedChange;
 use crate::metadata::acls::Resource;
 use crate::metadata::image::MetadataImage;
@@ -32,23 +33,24 @@ pub(crate) async fn handle(
     let requested: Vec<_> = request.topics.into_iter().chain(by_name).collect();
     let duplicates = find_duplicates(requested.iter().filter_map(|topic| topic.name.as_ref()));
     let is_strict = call.context.version >= FIRST_VERSION_WITH_QUOTA_ERROR;
-    let quota = &MutationQuota::new(call, admin.image(), is_strict);
+    let quota = &MutationQuota::new(call, is_strict);
 
     let mut deletions = Vec::new();
     let is_duplicate = |name: &TopicName| duplicates.contains(name);
     for topic in requested.iter().filter(|topic| !topic.name.as_ref().is_some_and(is_duplicate)) {
+        let first_id = resolve_id(call, topic);
         deletions.push(move || async move {
             let charge = quota.for_topic();
-            let audit = start_audit(call, admin.image(), topic);
+            let audit = start_audit(call, &call.server.broker.image(), topic);
             let deleted = admin
-                .propose(|image| Ok(plan_deletion(call, admin.image(), image, topic, &charge)))
+                .propose(|image| Ok(plan_deletion(call, image, topic, first_id, &charge)))
                 .await;
             let result = deleted.unwrap_or_else(|failure| error_result(topic, failure.error));
             audit.finish(result.error_code);
             result
         });
     }
-    let mut results = run_concurrently(call, deletions).await?;
+    let mut results = run_concurrently(deletions).await;
     results.extend(duplicates.into_iter().map(|name| {
         let topic = DeleteTopicState::default().with_name(Some(name.clone()));
         error_result(&topic, ResponseError::InvalidRequest)
@@ -56,6 +58,13 @@ pub(crate) async fn handle(
     Ok(DeleteTopicsResponse::default()
         .with_responses(results)
         .with_throttle_time_ms(quota.throttle()))
+}
+
+/// Returns the id of the topic that a request means, unless the name is unknown or not authorized.
+fn resolve_id(call: &ApiCall, requested: &DeleteTopicState) -> Option<Uuid> {
+    let Some(name) = &requested.name else { return Some(requested.topic_id) };
+    let image = call.server.broker.image();
+    call.context.authorizer(&image).topic(name).ok().map(|topic| topic.id)
 }
 
 fn start_audit(call: &ApiCall, image: &MetadataImage, topic: &DeleteTopicState) -> AuditedChange {
@@ -72,12 +81,12 @@ fn error_result(topic: &DeleteTopicState, error: ResponseError) -> DeletableTopi
 }
 
 /// Builds the write batch that deletes a topic, and the result to return once it is applied. On
-/// error, the write batch is empty.
+/// error, the write batch is empty. `first_id` is the topic's id as of the request's read barrier.
 fn plan_deletion(
     call: &ApiCall,
-    first_image: &MetadataImage,
     image: &MetadataImage,
     requested: &DeleteTopicState,
+    first_id: Option<Uuid>,
     charge: &impl Fn(u32) -> Result<(), ApiError>,
 ) -> (WriteBatch, DeletableTopicResult) {
     if requested.name.is_some() != requested.topic_id.is_nil() {
@@ -100,9 +109,7 @@ fn plan_deletion(
             Err(ResponseError::UnknownTopicOrPartition)
         }
         // The topic has been deleted and recreated since the request arrived.
-        Ok(topic) if call.context.authorizer(first_image).topic_name_by_id(topic.id).is_none() => {
-            Err(ResponseError::UnknownTopicOrPartition)
-        }
+        Ok(topic) if first_id != Some(topic.id) => Err(ResponseError::UnknownTopicOrPartition),
         Ok(topic) => {
             charge(topic.partition_count()).map(|()| topic).map_err(|failure| failure.error)
         }

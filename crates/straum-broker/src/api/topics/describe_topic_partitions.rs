@@ -10,7 +10,8 @@ use kafka_protocol::messages::{
 };
 
 use super::replicas::replica_ids;
-use crate::api::call::{ClusterView, RequestContext};
+use crate::api::call::RequestContext;
+use crate::api::read::ClusterView;
 use crate::api::wire::{LEADER_EPOCH, to_wire_string};
 use crate::auth::authorizer::Authorizer;
 use crate::metadata::acls::Resource;
@@ -20,7 +21,7 @@ use crate::metadata::nodes::Node;
 const MAX_PARTITIONS_PER_PAGE: usize = 2_000;
 
 pub(crate) fn handle(
-    view: &ClusterView,
+    view: &ClusterView<'_>,
     request: &DescribeTopicPartitionsRequest,
     context: &RequestContext,
 ) -> DescribeTopicPartitionsResponse {
@@ -40,7 +41,7 @@ pub(crate) fn handle(
         return DescribeTopicPartitionsResponse::default().with_topics(invalid.collect());
     }
 
-    let authorizer = context.authorizer(&view.image);
+    let authorizer = context.authorizer(view.image);
     let mut names: Vec<String> = if request.topics.is_empty() {
         // Each topic takes at least one partition of the page, except perhaps the first topic. One
         // more topic is needed for the next cursor.
@@ -62,7 +63,7 @@ pub(crate) fn handle(
             let cursor = Cursor::default().with_topic_name(TopicName(to_wire_string(&name)));
             return response.with_next_cursor(Some(cursor.with_partition_index(first_partition)));
         }
-        let topic = describe_topic(&authorizer, &view.nodes, &name, first_partition, remaining);
+        let topic = describe_topic(&authorizer, view.nodes, &name, first_partition, remaining);
         remaining -= topic.partitions.len();
         let next = first_partition + i32::try_from(topic.partitions.len()).unwrap_or(0);
         response.topics.push(topic);

@@ -4,18 +4,19 @@ use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::elect_leaders_response::{PartitionResult, ReplicaElectionResult};
 use kafka_protocol::messages::{ElectLeadersRequest, ElectLeadersResponse};
 
-use crate::api::call::{ClusterView, RequestContext};
+use crate::api::call::RequestContext;
 use crate::api::errors::to_error_code;
+use crate::api::read::ClusterView;
 
 /// The first version with a top-level error code.
 const FIRST_VERSION_WITH_ERROR: i16 = 1;
 
 pub(crate) fn handle(
-    view: &ClusterView,
+    view: &ClusterView<'_>,
     request: &ElectLeadersRequest,
     context: &RequestContext,
 ) -> ElectLeadersResponse {
-    let authorizer = context.authorizer(&view.image);
+    let authorizer = context.authorizer(view.image);
     // As in Kafka, a request for all partitions lists only those whose leader has changed.
     let results = request.topic_partitions.iter().flatten().map(|requested| {
         let topic = authorizer.topic_as_cluster_admin(&requested.topic);

@@ -15,12 +15,13 @@ use uuid::Uuid;
 
 use super::mutation_quota::MutationQuota;
 use super::replicas::replica_ids;
-use crate::api::admin::{
+use crate::api::call::{ApiCall, CloseConnection, RequestContext};
+use crate::api::errors::ApiError;
+use crate::api::read::{ClusterView, ResponseTooLarge};
+use crate::api::wire::{LEADER_EPOCH, to_wire_string};
+use crate::api::write::{
     self, AdminOperation, MAX_TIMEOUT_MS, partition_limit_error, run_concurrently,
 };
-use crate::api::call::{ApiCall, CloseConnection, ClusterView, RequestContext, ResponseResult};
-use crate::api::errors::ApiError;
-use crate::api::wire::{LEADER_EPOCH, to_wire_string};
 use crate::auth::authorizer::Authorizer;
 use crate::metadata::acls::Resource;
 use crate::metadata::configs::TopicConfigs;
@@ -35,12 +36,10 @@ const NOT_REQUESTED: i32 = i32::MIN;
 /// meaning.
 const FIRST_VERSION_WITH_ID_LOOKUP: i16 = 12;
 
-/// The memory of a replica, a topic and a partition in a response, in bytes.
-const REPLICA_BYTES: usize = 16;
-const TOPIC_BYTES: usize = 256;
-const PARTITION_BYTES: usize = 208;
-
-pub(crate) async fn handle(call: ApiCall, mut request: MetadataRequest) -> ResponseResult {
+pub(crate) async fn handle(
+    call: ApiCall,
+    mut request: MetadataRequest,
+) -> Result<MetadataResponse, CloseConnection> {
     // Before version 1, an empty list means all topics.
     request.topics.take_if(|topics| call.context.version == 0 && topics.is_empty());
     if let Some(topics) = &mut request.topics {
@@ -52,37 +51,21 @@ pub(crate) async fn handle(call: ApiCall, mut request: MetadataRequest) -> Respo
             });
             seen.insert(topic.name.clone().ok_or(topic.topic_id))
         });
-    } else {
-        call.expect_elements(call.server.broker.image().total_partitions() as usize);
     }
 
-    let errors = auto_create_topics(&call, &request).await?;
-    let view = call.cluster_view().await?;
-    let authorizer = call.context.authorizer(&view.image);
-    let memory_bytes = |topic: &Topic| {
-        let count = |partition| topic.replicas.count(partition).unwrap_or(view.nodes.len());
-        let replicas: usize = (0..topic.partition_count().cast_signed()).map(count).sum();
-        2 * topic.name.len() + topic.logs.len() * PARTITION_BYTES + replicas * REPLICA_BYTES
-    };
-    let bytes: usize = match &request.topics {
-        Some(topics) => {
-            topics.iter().flat_map(|topic| find_topic(&authorizer, topic)).map(memory_bytes).sum()
-        }
-        None => authorizer.topics_from("").map(|topic| TOPIC_BYTES + memory_bytes(topic)).sum(),
-    };
-    call.reserve(bytes).await?;
-    if call.expect_elements(bytes / PARTITION_BYTES) {
-        tokio::task::yield_now().await;
-    }
-    call.encode_response(build_response(&view, &call.context, &request, &errors)).await
+    let errors = auto_create_topics(&call, &request).await?; // This takes the read barrier.
+    call.read_published_metadata(move |view, context| {
+        build_response(view, context, &request, &errors)
+    })
+    .await
 }
 
 fn build_response(
-    ClusterView { image, nodes, node_id }: &ClusterView,
+    ClusterView { image, nodes, node_id }: &ClusterView<'_>,
     context: &RequestContext,
     request: &MetadataRequest,
     creation_errors: &HashMap<TopicName, ResponseError>,
-) -> MetadataResponse {
+) -> Result<MetadataResponse, ResponseTooLarge> {
     let authorizer = context.authorizer(image);
     let look_up = |requested: &MetadataRequestTopic| match find_topic(&authorizer, requested) {
         Ok(topic) => describe_topic(nodes, topic),
@@ -101,7 +84,7 @@ fn build_response(
     };
 
     let mut topics: Vec<_> = match &request.topics {
-        Some(requested) => requested.iter().map(look_up).collect(),
+        Some(requested) => context.collect_entries(requested.iter().map(look_up))?,
         None => authorizer.topics_from("").map(|topic| describe_topic(nodes, topic)).collect(),
     };
     for topic in topics.iter_mut().filter(|_| request.include_topic_authorized_operations) {
@@ -123,12 +106,12 @@ fn build_response(
     } else {
         NOT_REQUESTED
     };
-    MetadataResponse::default()
+    Ok(MetadataResponse::default()
         .with_brokers(brokers.collect())
         .with_cluster_id(image.cluster_id().map(to_wire_string))
         .with_controller_id(BrokerId(*node_id))
         .with_topics(topics)
-        .with_cluster_authorized_operations(operations)
+        .with_cluster_authorized_operations(operations))
 }
 
 /// Auto-creates the requested topics that do not exist. Returns the error for each topic that was
@@ -138,28 +121,29 @@ async fn auto_create_topics(
     request: &MetadataRequest,
 ) -> Result<HashMap<TopicName, ResponseError>, CloseConnection> {
     let admin = &AdminOperation::start(call, MAX_TIMEOUT_MS).await?;
-    let authorizer = call.context.authorizer(admin.image());
-    let quota = MutationQuota::new(call, admin.image(), true);
+    let quota = MutationQuota::new(call, true);
     let mut creations = Vec::new();
     for name in request.topics.iter().flatten().filter_map(|topic| topic.name.as_ref()) {
-        if authorizer.topic(name).err() == Some(ResponseError::UnknownTopicOrPartition) {
+        let image = call.server.broker.image();
+        let error = call.context.authorizer(&image).topic(name).err();
+        if error == Some(ResponseError::UnknownTopicOrPartition) {
             let allows_creation = request.allow_auto_topic_creation;
             let charge = quota.for_topic();
             let plan = move |image: &_| {
                 plan_topic_auto_creation(call, image, name, allows_creation, &charge)
             };
-            let may_create = allows_creation && admin.image().allows_auto_creation(name);
+            let may_create = allows_creation && image.allows_auto_creation(name);
             creations.push(move || async move {
                 let audit =
                     call.context.audit(Resource::Topic(name), "auto-creation").unless(!may_create);
                 let created = admin.propose(plan).await;
-                audit.unless(created == Ok(false)).finish(admin::error_code(&created));
+                audit.unless(created == Ok(false)).finish(write::error_code(&created));
                 (name.clone(), created)
             });
         }
     }
 
-    let results = run_concurrently(call, creations).await?.into_iter();
+    let results = run_concurrently(creations).await.into_iter();
     quota.record_throttle();
     let errors = results.filter_map(|(name, result)| match result.err()?.error {
         // Clients treat this error as transient, and the others as fatal.

@@ -11,7 +11,6 @@ use crate::api::call::ApiCall;
 use crate::api::errors::ApiError;
 use crate::api::throttle::Quota;
 use crate::metadata::client_quotas::QuotaKind;
-use crate::metadata::image::MetadataImage;
 
 /// The mutation quota of one request.
 pub(crate) struct MutationQuota<'a> {
@@ -23,8 +22,9 @@ pub(crate) struct MutationQuota<'a> {
 }
 
 impl<'a> MutationQuota<'a> {
-    pub(crate) fn new(call: &'a ApiCall, image: &MetadataImage, is_strict: bool) -> Self {
-        let quota = Quota::find(call, image, QuotaKind::ControllerMutationRate);
+    pub(crate) fn new(call: &'a ApiCall, is_strict: bool) -> Self {
+        let quota =
+            Quota::find(call, &call.server.broker.image(), QuotaKind::ControllerMutationRate);
         Self { quota, is_strict, throttled_until: Mutex::default() }
     }
 

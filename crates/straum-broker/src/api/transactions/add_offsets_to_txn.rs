@@ -1,7 +1,5 @@
 //! `AddOffsetsToTxn`: adds a consumer group's offsets to a transaction.
 
-use std::sync::Arc;
-
 use kafka_protocol::messages::{AddOffsetsToTxnRequest, AddOffsetsToTxnResponse};
 use straum_engine::{Command, TransactionParticipant, TransactionalProducer};
 
@@ -16,28 +14,21 @@ pub(crate) async fn handle(
     call: ApiCall,
     request: AddOffsetsToTxnRequest,
 ) -> Result<AddOffsetsToTxnResponse, CloseConnection> {
-    let image = call.fresh_image().await?;
-    let authorizer = call.context.authorizer(&image);
-    let permission = authorizer.validate_transactional_id(&request.transactional_id);
-    if let Err(error) = permission.and_then(|()| authorizer.authorize_group(&request.group_id)) {
-        return Ok(AddOffsetsToTxnResponse::default().with_error_code(error.code()));
-    }
-    drop(image); // The write may wait long.
-    let connection = Arc::clone(&call.context.connection_state);
     let supports_fenced = call.context.version >= FIRST_VERSION_WITH_FENCED;
-    let added = propose_transaction_write(&call, supports_fenced, move |broker| {
+    let added = propose_transaction_write(&call, supports_fenced, move |broker, context| {
         let transactional_id = &request.transactional_id;
-        let transaction = connection
+        let authorizer = context.authorizer(broker.image());
+        authorizer.validate_transactional_id(transactional_id)?;
+        authorizer.authorize_group(&request.group_id)?;
+        let transaction = context
+            .connection_state
             .producer_history
             .transactions
             .number_for_request(broker.engine(), transactional_id);
         let producer = producer_from_wire(request.producer_id, request.producer_epoch);
         let issuer = TransactionalProducer { transactional_id, producer, transaction };
-        Command::AddToTransaction {
-            issuer,
-            participant: TransactionParticipant::Group(&request.group_id),
-        }
-        .into()
+        let participant = TransactionParticipant::Group(&request.group_id);
+        Ok(Command::AddToTransaction { issuer, participant }.into())
     });
     Ok(AddOffsetsToTxnResponse::default().with_error_code(to_error_code(&added.await?)))
 }

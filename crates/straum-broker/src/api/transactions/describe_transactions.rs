@@ -1,36 +1,30 @@
 //! `DescribeTransactions`: reports the state of transactional ids, and the partitions in their open
 //! transactions.
 
-use std::collections::BTreeMap;
-
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::describe_transactions_response::{TopicData, TransactionState};
 use kafka_protocol::messages::{
-    DescribeTransactionsRequest, DescribeTransactionsResponse, TopicName, TransactionalId,
+    DescribeTransactionsRequest, DescribeTransactionsResponse, TransactionalId,
 };
 
 use super::transactional::{producer_to_wire, transaction_state_name};
 use crate::api::call::{ApiCall, CloseConnection, RequestContext};
 use crate::api::duplicates::distinct;
-use crate::api::slices::{Owning, Weighed};
+use crate::api::groups::partitions_by_topic;
 use crate::api::wire::{saturating_i64, to_wire_string};
 use crate::broker::Broker;
-
-/// The memory of a described topic, in bytes, beyond what its short encoding suggests.
-const TOPIC_BYTES: usize = 160;
 
 pub(crate) async fn handle(
     call: ApiCall,
     request: DescribeTransactionsRequest,
 ) -> Result<DescribeTransactionsResponse, CloseConnection> {
-    call.read_barrier().await?;
-    let states = call.read_each(distinct(request.transactional_ids), |broker, context, id| {
-        let state = describe_transaction(broker, context, id);
-        let bytes = state.memory_bytes(context.newest_version) + state.topics.len() * TOPIC_BYTES;
-        Owning { value: state, bytes }
-    });
-    let states = states.await?.into_iter().map(|state| state.value).collect();
-    Ok(DescribeTransactionsResponse::default().with_transaction_states(states))
+    let ids = distinct(request.transactional_ids);
+    call.read(move |broker, context| {
+        let states = ids.iter().map(|id| describe_transaction(broker, context, id));
+        let states = context.collect_entries(states)?;
+        Ok(DescribeTransactionsResponse::default().with_transaction_states(states))
+    })
+    .await
 }
 
 fn describe_transaction(
@@ -46,15 +40,9 @@ fn describe_transaction(
     let Some(transaction) = broker.engine().transaction(id) else {
         return described.with_error_code(ResponseError::TransactionalIdNotFound.code());
     };
-    let mut topics = BTreeMap::<_, Vec<_>>::new();
-    let logs = broker.engine().transaction_logs(id);
-    for (topic, partition) in logs.into_iter().filter_map(|log| authorizer.partition_of_log(log)) {
-        topics.entry(&*topic.name).or_default().push(partition);
-    }
+    let topics = partitions_by_topic(broker.engine().transaction_logs(id), &authorizer);
     let topics = topics.into_iter().map(|(topic, partitions)| {
-        TopicData::default()
-            .with_topic(TopicName(to_wire_string(topic)))
-            .with_partitions(partitions)
+        TopicData::default().with_topic(topic).with_partitions(partitions)
     });
     let producer = producer_to_wire(transaction.producer);
     described

@@ -1,6 +1,7 @@
 //! `EndTxn`: commits or aborts a transaction. From version 5, it also bumps the producer epoch
 //! (KIP-890).
 
+use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{EndTxnRequest, EndTxnResponse};
 use straum_engine::{Outcome, TransactionalProducer, WriteBatch};
 
@@ -21,23 +22,14 @@ pub(crate) async fn handle(
     call: ApiCall,
     request: EndTxnRequest,
 ) -> Result<EndTxnResponse, CloseConnection> {
-    let image = call.fresh_image().await?;
-    let response = EndTxnResponse::default();
-    if let Err(error) =
-        call.context.authorizer(&image).validate_transactional_id(&request.transactional_id)
-    {
-        return Ok(response.with_error_code(error.code()));
-    }
-    drop(image); // The write may wait long.
-
     let bumps_epoch = call.context.version >= FIRST_VERSION_WITH_EPOCH_BUMP;
-    let context = call.context.clone();
     let supports_fenced = call.context.version >= FIRST_VERSION_WITH_FENCED;
-    let ended = propose_transaction_write(&call, supports_fenced, move |broker| {
+    let ended = propose_transaction_write(&call, supports_fenced, move |broker, context| {
         let transactional_id = &request.transactional_id;
+        context.authorizer(broker.image()).validate_transactional_id(transactional_id)?;
         let transaction = if bumps_epoch {
             IDENTIFIED_BY_EPOCH
-        } else if may_be_abandoned(&context, broker, transactional_id) {
+        } else if may_be_abandoned(context, broker, transactional_id) {
             transactions::NO_TRANSACTION
         } else {
             context
@@ -56,8 +48,9 @@ pub(crate) async fn handle(
             bumps_epoch,
             broker.now(),
         );
-        batch
+        Ok::<_, ResponseError>(batch)
     });
+    let response = EndTxnResponse::default();
     Ok(match ended.await? {
         Ok(Outcome::ProducerAssigned(next)) if bumps_epoch => {
             let producer = producer_to_wire(next);

@@ -3,12 +3,12 @@
 
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::{InitProducerIdRequest, InitProducerIdResponse, ProducerId};
-use straum_engine::{Outcome, ProducerEpoch};
+use straum_engine::{Outcome, ProducerEpoch, WriteBatch};
 
 use super::transactional::{producer_from_wire, producer_to_wire, propose_transaction_write};
-use crate::api::call::{ApiCall, CloseConnection};
+use crate::api::call::{ApiCall, CloseConnection, RequestContext};
 use crate::background::transactions;
-use crate::metadata::image::MetadataImage;
+use crate::broker::Broker;
 
 /// The first version that supports `PRODUCER_FENCED`.
 const FIRST_VERSION_WITH_FENCED: i16 = 4;
@@ -17,31 +17,19 @@ pub(crate) async fn handle(
     call: ApiCall,
     request: InitProducerIdRequest,
 ) -> Result<InitProducerIdResponse, CloseConnection> {
-    let bindings = call.server.broker.image().acls().binding_count();
-    if request.transactional_id.is_none() && call.expect_elements(bindings) {
-        tokio::task::yield_now().await; // Authorization may read all ACL bindings.
-    }
-    let image = call.fresh_image().await?;
     let initialized = match request.transactional_id.clone() {
-        None => call.context.authorizer(&image).authorize_cluster_or_any_topic_write().map(|()| {
-            Outcome::ProducerAssigned(ProducerEpoch {
-                id: transactions::new_producer_id(),
-                epoch: 0,
-            })
+        None => authorize_idempotent_producer(&call).await?.map(|()| {
+            let id = transactions::new_producer_id();
+            Outcome::ProducerAssigned(ProducerEpoch { id, epoch: 0 })
         }),
         Some(id) => {
             call.context.connection_state.producer_history.transactions.forget(&id);
-            match validate_request(&call, &image, &id, &request) {
-                Ok(TransactionalInit { timeout_ms, expected }) => {
-                    drop(image); // The write may wait long.
-                    let build = move |broker: &_| {
-                        transactions::build_init_producer(broker, &id, timeout_ms, expected)
-                    };
-                    let supports_fenced = call.context.version >= FIRST_VERSION_WITH_FENCED;
-                    propose_transaction_write(&call, supports_fenced, build).await?
-                }
-                Err(error) => Err(error),
-            }
+            let supports_fenced = call.context.version >= FIRST_VERSION_WITH_FENCED;
+            let written =
+                propose_transaction_write(&call, supports_fenced, move |broker, context| {
+                    build_write(broker, context, &id, &request)
+                });
+            written.await?
         }
     };
     let response = InitProducerIdResponse::default().with_producer_epoch(-1);
@@ -55,21 +43,31 @@ pub(crate) async fn handle(
     })
 }
 
-/// The valid parameters of a transactional request.
-struct TransactionalInit {
-    /// The transaction timeout.
-    timeout_ms: u32,
-    /// The producer id and epoch that the client wants to resume, if any (KIP-360).
-    expected: Option<ProducerEpoch>,
+async fn authorize_idempotent_producer(
+    call: &ApiCall,
+) -> Result<Result<(), ResponseError>, CloseConnection> {
+    if call.context.authorizer(&call.server.broker.image()).authorize_cluster().is_ok() {
+        return Ok(Ok(()));
+    }
+    // The search for a topic that the client may write to can read all ACL bindings.
+    let context = call.context.clone();
+    let broker = call.server.broker.clone();
+    call.run_in_slot(move || {
+        context.authorizer(&broker.image()).authorize_cluster_or_any_topic_write()
+    })
+    .await
 }
 
-fn validate_request(
-    call: &ApiCall,
-    image: &MetadataImage,
+/// Authorizes and validates a transactional request, and returns its write.
+fn build_write(
+    broker: &Broker,
+    context: &RequestContext,
     transactional_id: &str,
     request: &InitProducerIdRequest,
-) -> Result<TransactionalInit, ResponseError> {
-    call.context.authorizer(image).validate_transactional_id(transactional_id)?;
+) -> Result<WriteBatch, ResponseError> {
+    let image = broker.image();
+    context.authorizer(image).validate_transactional_id(transactional_id)?;
+    // The producer id and epoch that the client wants to resume, if any (KIP-360).
     let expected = match (request.producer_id, request.producer_epoch) {
         (ProducerId(-1), -1) => None,
         (id @ ProducerId(0..), epoch @ 0..) => Some(producer_from_wire(id, epoch)),
@@ -79,5 +77,5 @@ fn validate_request(
     let timeout_ms = u32::try_from(request.transaction_timeout_ms).ok();
     let timeout_ms = timeout_ms.filter(|timeout_ms| (1..=max_ms).contains(timeout_ms));
     let timeout_ms = timeout_ms.ok_or(ResponseError::InvalidTransactionTimeout)?;
-    Ok(TransactionalInit { timeout_ms, expected })
+    Ok(transactions::build_init_producer(broker, transactional_id, timeout_ms, expected))
 }

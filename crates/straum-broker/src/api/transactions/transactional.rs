@@ -5,7 +5,7 @@ use kafka_protocol::messages::ProducerId;
 use straum_engine::{Outcome, ProducerEpoch, TransactionState, WriteBatch};
 
 use crate::api::call::{ApiCall, CloseConnection, RequestContext};
-use crate::broker::{Broker, WriteError};
+use crate::broker::{Broker, WriteError, WriteResult};
 
 /// Returns whether a request of transaction protocol version 1 may belong to a transaction that its
 /// client has since ended on another connection. The caller fails such a request with a retriable
@@ -20,15 +20,27 @@ pub(crate) fn may_be_abandoned(
     context.scope.reject_as_late_if(is_late) || context.connection_state.disconnected.initialized()
 }
 
-/// Proposes a transaction's commands. Returns the outcome of the last one, or the error for the
-/// client. Older request versions do not support `PRODUCER_FENCED`.
-pub(crate) async fn propose_transaction_write(
+/// Proposes a transaction's commands, which `build` authorizes and builds in the same job. Returns
+/// the outcome of the last command, or the error for the client. Older request versions do not
+/// support `PRODUCER_FENCED`.
+pub(crate) async fn propose_transaction_write<E: From<ResponseError> + Send + 'static>(
     call: &ApiCall,
     supports_producer_fenced: bool,
-    build: impl FnOnce(&Broker) -> WriteBatch + Send + 'static,
-) -> Result<Result<Outcome, ResponseError>, CloseConnection> {
-    let proposed = call.server.broker.propose_with(move |broker| (build(broker), ()));
-    let ((), written) = proposed.await?;
+    build: impl FnOnce(&Broker, &RequestContext) -> Result<WriteBatch, E> + Send + 'static,
+) -> Result<Result<Outcome, E>, CloseConnection> {
+    let context = call.context.clone();
+    let proposed = call.server.broker.propose_with(move |broker| match build(broker, &context) {
+        Ok(batch) => (batch, Ok(())),
+        Err(error) => (WriteBatch::default(), Err(error)),
+    });
+    let (admitted, written) = proposed.await?;
+    Ok(admitted.and_then(|()| Ok(last_outcome(written, supports_producer_fenced)?)))
+}
+
+fn last_outcome(
+    written: WriteResult,
+    supports_producer_fenced: bool,
+) -> Result<Outcome, ResponseError> {
     let outcomes = written.map_err(|error| {
         if error == WriteError::TransactionTooLarge {
             return error.error_code();
@@ -38,7 +50,7 @@ pub(crate) async fn propose_transaction_write(
         }
         ResponseError::CoordinatorNotAvailable // Clients retry, and treat the outcome as unknown.
     });
-    Ok(outcomes.and_then(|outcomes| match outcomes.last() {
+    outcomes.and_then(|outcomes| match outcomes.last() {
         // A topic was deleted after the request was admitted. The retry reports which one.
         _ if outcomes.contains(&Outcome::UnknownPartition) => {
             Err(ResponseError::ConcurrentTransactions)
@@ -51,7 +63,7 @@ pub(crate) async fn propose_transaction_write(
         Some(Outcome::NotInTransaction) => Err(ResponseError::InvalidTxnState),
         Some(Outcome::StaleTransaction(_)) => Err(ResponseError::ConcurrentTransactions),
         Some(_) => Err(ResponseError::CoordinatorNotAvailable),
-    }))
+    })
 }
 
 /// Returns Kafka's name for the state of a transactional id.

@@ -12,9 +12,10 @@ use kafka_protocol::messages::{GroupId, TxnOffsetCommitRequest, TxnOffsetCommitR
 use straum_engine::{Outcome, TransactionalProducer};
 
 use super::transactional::{IDENTIFIED_BY_EPOCH, may_be_abandoned, producer_from_wire};
-use crate::api::call::{CoordinatorRequest, RequestContext, ResponseAfterWrite};
+use crate::api::call::RequestContext;
+use crate::api::coordinator::{CoordinatorRequest, Reply, ReplyResult};
 use crate::api::errors::to_error_code;
-use crate::api::groups::offset_commit::partition_results;
+use crate::api::groups::offset_commit::{check_batch_size, partition_results};
 use crate::api::groups::validate_group_id;
 use crate::api::write_batch::size_limited_write_batch;
 use crate::background::transactions;
@@ -33,7 +34,7 @@ pub(crate) fn handle(
     coordinator: &mut CoordinatorContext<'_>,
     request: &Arc<TxnOffsetCommitRequest>,
     context: &RequestContext,
-) -> Result<ResponseAfterWrite<TxnOffsetCommitResponse>, ResponseError> {
+) -> ReplyResult<TxnOffsetCommitRequest> {
     let id = &request.group_id;
     let transactional_id = &request.transactional_id;
     let authorizer = context.authorizer(coordinator.broker().image());
@@ -91,15 +92,16 @@ pub(crate) fn handle(
         }));
     }
     drop(validate);
+    check_batch_size(&batch)?;
 
     let written = group.propose(batch);
     let request = Arc::clone(request);
-    Ok(Box::pin(async move {
+    Ok(Reply::AfterWrite(Box::pin(async move {
         let results = partition_results(admitted, written.await, move |outcome| {
             outcome_to_result(outcome, version)
         });
         Ok(build_response(&request, results))
-    }))
+    })))
 }
 
 fn outcome_to_result(outcome: Outcome, version: i16) -> Result<(), ResponseError> {

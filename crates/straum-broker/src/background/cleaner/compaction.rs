@@ -158,10 +158,12 @@ impl Compactor {
 
     /// Returns the partitions that this broker should compact, highest dirty ratio first.
     async fn select_partitions(&mut self) -> Result<Vec<TopicIdPartition>, BrokerError> {
-        let image = self.broker.image();
-        self.history.retain(|partition, _| image.topic_by_id(partition.topic_id).is_some());
-        let compacted = image.topics_from("").filter(|topic| topic.configs.is_compacted());
-        let partitions: Vec<_> = compacted.flat_map(TopicIdPartition::all_in_topic).collect();
+        let partitions: Vec<_> = {
+            let image = self.broker.image();
+            self.history.retain(|partition, _| image.topic_by_id(partition.topic_id).is_some());
+            let compacted = image.topics_from("").filter(|topic| topic.configs.is_compacted());
+            compacted.flat_map(TopicIdPartition::all_in_topic).collect()
+        };
         let first_seen_ms = self.broker.read_local(|broker| broker.now().time_ms).await?;
         let new_history = CompactionHistory { first_seen_ms, ..CompactionHistory::default() };
 

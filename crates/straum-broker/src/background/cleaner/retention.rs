@@ -104,16 +104,7 @@ impl RetentionEnforcer {
     /// # Errors
     /// Returns [`BrokerError::ShuttingDown`] if the broker has stopped.
     pub async fn enforce(&mut self, broker: &BrokerHandle) -> Result<(), BrokerError> {
-        let image = broker.image();
-        self.previous_checks.retain(|id, _| image.topic_by_id(*id).is_some());
-        for topic in image.topics_from("") {
-            let results = self.previous_checks.entry(topic.id).or_default();
-            results.reserve_exact(topic.logs.len().saturating_sub(results.len()));
-            results.resize(topic.logs.len(), RetentionCheckResult::default());
-        }
-        let partitions = all_partitions(&image);
-        drop(image);
-
+        let partitions = self.track_partitions(&broker.image());
         for chunk in partitions.chunks(MAX_CONCURRENT_SEARCHES) {
             let with_previous = |&partition| Some((partition, *self.previous_check(partition)?));
             let chunk: Vec<_> = chunk.iter().filter_map(with_previous).collect();
@@ -146,6 +137,17 @@ impl RetentionEnforcer {
             }
         }
         Ok(())
+    }
+
+    /// Keeps one result for each partition of `image`, and returns those partitions.
+    fn track_partitions(&mut self, image: &MetadataImage) -> Vec<TopicIdPartition> {
+        self.previous_checks.retain(|id, _| image.topic_by_id(*id).is_some());
+        for topic in image.topics_from("") {
+            let results = self.previous_checks.entry(topic.id).or_default();
+            results.reserve_exact(topic.logs.len().saturating_sub(results.len()));
+            results.resize(topic.logs.len(), RetentionCheckResult::default());
+        }
+        all_partitions(image)
     }
 
     fn previous_check(&mut self, partition: TopicIdPartition) -> Option<&mut RetentionCheckResult> {

@@ -15,14 +15,13 @@ use straum_engine::{
 };
 use straum_protocol::batch::{self, BatchHeader, EMPTY_HEADER, HEADER_BYTES};
 use straum_protocol::record_content::{RecordContent, encode_content};
-use straum_protocol::records::{
-    Decompressor, MAX_DECOMPRESSED_BYTES, Record, RecordIter, put_record,
-};
+use straum_protocol::records::{Record, RecordIter, put_record};
 use tokio::sync::watch;
 use tokio::time::{Duration, Instant};
 
 use super::SharePartitionName;
 use crate::broker::handle::{BrokerError, BrokerHandle, run_blocking};
+use crate::broker::work::BlockingDecompressor;
 use crate::broker::{Broker, WriteError};
 use crate::metadata::group_configs::ShareSettings;
 use crate::metadata::image::MetadataImage;
@@ -34,9 +33,6 @@ const MAX_LETTERS: usize = 4_096;
 
 /// The maximum size of a batch of dead letters, in bytes.
 const MAX_BATCH_BYTES: usize = 8 << 20;
-
-/// A batch from which records are copied may decompress to this fraction of the clients' memory.
-const DECOMPRESSION_DIVISOR: usize = 8;
 
 /// One write takes no further dead letters once it has read this many bytes of records, since the
 /// dead letters of all other groups wait for it.
@@ -185,11 +181,10 @@ async fn build_write(
             continue;
         };
 
-        let max_bytes = broker.memory().clients_bytes / DECOMPRESSION_DIVISOR;
+        let decompressor = BlockingDecompressor::for_background(broker.pools());
         let copy = move || {
-            let decompressor = Decompressor::new(max_bytes.min(MAX_DECOMPRESSED_BYTES));
-            archival.add_letters_from(read.fetch()?.iter().next(), &decompressor);
-            Ok::<_, ReadError>(archival)
+            archival.add_letters_from(read.fetch()?.iter().next(), &decompressor)?;
+            Ok::<_, ArchiveError>(archival)
         };
         archival = run_blocking(copy).await??;
     }
@@ -291,12 +286,20 @@ impl Archival {
     }
 
     /// Adds the letters for the pending records that a stored batch covers, and at least one.
-    fn add_letters_from(&mut self, stored: Option<Payload<'_>>, decompressor: &Decompressor) {
-        let Some(stored) = stored else { return self.add_letter(None) };
+    /// Blocks until a work slot is free.
+    fn add_letters_from(
+        &mut self,
+        stored: Option<Payload<'_>>,
+        decompressor: &BlockingDecompressor,
+    ) -> Result<(), BrokerError> {
+        let Some(stored) = stored else {
+            self.add_letter(None);
+            return Ok(());
+        };
         let base = batch::base_offset(&stored);
         let end = stored.offset + u64::from(stored.count);
         let header = batch::read_header(stored.bytes).unwrap_or(EMPTY_HEADER);
-        let body = decompressor.decompress(&header, stored.bytes).unwrap_or_else(|error| {
+        let body = decompressor.decompress(header, stored.bytes)?.unwrap_or_else(|error| {
             let topic = &*self.topic;
             let partition = self.partition;
             tracing::warn!(
@@ -318,6 +321,7 @@ impl Archival {
             let content = original.and_then(|record| RecordContent::parse(record.content));
             self.add_letter(content.as_ref());
         }
+        Ok(())
     }
 
     /// Adds the letter for the first pending record. It has only headers if the original is gone or

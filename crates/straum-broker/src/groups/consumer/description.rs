@@ -1,5 +1,5 @@
-//! Describes a consumer group. The description can be many times larger than the group, so the
-//! broker's thread only takes a snapshot.
+//! Describes a consumer group. The description can be many times larger than the group, so its
+//! size can be checked before it is built.
 
 use kafka_protocol::messages::TopicName;
 use kafka_protocol::messages::consumer_group_describe_response::{
@@ -20,7 +20,6 @@ pub(crate) struct GroupSnapshot {
     /// The description without members.
     group: DescribedGroup,
     members: Vec<MemberSnapshot>,
-    memory_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -49,16 +48,11 @@ impl ConsumerGroup {
             .with_group_epoch(self.epoch)
             .with_assignment_epoch(self.epoch)
             .with_assignor_name(StrBytes::from_static_str(self.assignor().name()));
-        GroupSnapshot { group, members: members.collect(), memory_bytes: self.memory_bytes() }
+        GroupSnapshot { group, members: members.collect() }
     }
 }
 
 impl GroupSnapshot {
-    /// Returns the memory that the snapshot may keep alive, in bytes.
-    pub(crate) fn memory_bytes(&self) -> usize {
-        self.memory_bytes
-    }
-
     /// Returns the memory that [`describe`](Self::describe) allocates, in bytes.
     pub(crate) fn description_bytes(&self, image: &MetadataImage) -> usize {
         let members = self.members.iter().map(|member| {

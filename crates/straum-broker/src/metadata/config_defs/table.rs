@@ -227,7 +227,7 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
         "1048588",
         Int(0..=i32::MAX),
         Supported(
-            "The maximum size of a record batch, in bytes. Requests are limited by `--memory`, and \
+            "The maximum size of a record batch, in bytes. A batch is limited by `--memory`, and \
              to 100 MiB, regardless of this setting.",
         ),
     ),
@@ -845,7 +845,10 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
         "socket.request.max.bytes",
         "104857600",
         Int(1..=i32::MAX),
-        ReadOnly("The maximum size of a request, in bytes."),
+        ReadOnly(
+            "The maximum size of a `Produce` request, in bytes. Other requests are also limited to \
+             a tenth of `--memory`.",
+        ),
     ),
     broker_only_def(
         "transaction.state.log.replication.factor",

@@ -3,7 +3,7 @@
 use std::iter;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use straum_protocol::batch::read_header;
+use straum_protocol::batch::{HEADER_BYTES, read_header};
 use straum_protocol::compression::Codec;
 use straum_protocol::records::{RecordIter, decompress, put_record};
 
@@ -67,6 +67,16 @@ pub(crate) struct DecodedRecord {
 pub(crate) fn batch(producer: ProducerFields, records: &[(i64, Option<&str>, &str)]) -> Bytes {
     let EncodedRecords { times, body } = encode_records(records);
     batch_from_body(producer, records.len(), times, 0, &body)
+}
+
+/// Encodes a batch of one record, whose value has `value_bytes` and compresses well.
+pub(crate) fn batch_of(value_bytes: usize) -> Bytes {
+    batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(value_bytes))])
+}
+
+/// Compresses an uncompressed batch.
+pub(crate) fn compress(codec: Codec, batch: &[u8]) -> Bytes {
+    codec.recompress(batch, &batch[HEADER_BYTES..]).unwrap().into()
 }
 
 /// Like [`batch`], but for a transactional producer.

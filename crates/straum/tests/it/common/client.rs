@@ -208,6 +208,13 @@ impl Client {
         Some(response.into())
     }
 
+    /// Returns the next response, which must answer a request of this type and version.
+    pub(crate) async fn receive_response<Q: Request>(&mut self, version: i16) -> Q::Response {
+        let mut body = self.receive().await.unwrap();
+        ResponseHeader::decode(&mut body, Q::Response::header_version(version)).unwrap();
+        Q::Response::decode(&mut body, version).unwrap()
+    }
+
     /// Reads and discards `bytes` bytes. Returns `false` if the connection closes first.
     pub(crate) async fn discard_bytes(&mut self, bytes: usize) -> bool {
         self.stream.read_exact(&mut vec![0; bytes]).await.is_ok()

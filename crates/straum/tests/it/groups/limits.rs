@@ -227,7 +227,7 @@ fn subscription_to_topics(count: u32) -> Bytes {
 /// Takes a classic group `g` through its first rebalance, and reloads it from its registers. Like
 /// Java's consumer, each member offers two assignors.
 fn start_large_group(member_count: usize, topic_count: u32, assignment_bytes: usize) -> Fixture {
-    let mut fixture = Fixture::new(MemoryAllotments::default().heap_bytes() / 6);
+    let mut fixture = Fixture::new(MemoryAllotments::default().groups_bytes);
     let mut request = join_request("g", subscription_to_topics(topic_count));
     request.protocols.push(request.protocols[0].clone().with_name(str_bytes("sticky")));
     let mut pending = Vec::new();

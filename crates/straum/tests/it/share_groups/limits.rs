@@ -10,8 +10,9 @@ use kafka_protocol::error::ResponseError::{
 };
 use kafka_protocol::messages::share_fetch_request::FetchPartition;
 use straum_broker::broker::BrokerOptions;
+use straum_broker::limits::allotments::{MIN_MEMORY_BYTES, MemoryAllotments};
 use straum_broker::limits::connections::Connection;
-use straum_broker::limits::memory::CONNECTION_BYTES;
+use straum_broker::limits::memory::PoolKind;
 use straum_broker::metadata::registers::set_register;
 use straum_broker::net::listener::{ListenerConfig, accept_connections};
 use straum_engine::{Engine, StateSize};
@@ -22,8 +23,9 @@ use tokio::time::{Instant, sleep, timeout};
 use super::queue::{ACCEPT, Consumer, OFFSET_RESET, Queue, RELEASE, RENEW, acquired, partition};
 use crate::common::{
     ADMIN, ALICE, AclResource, Client, NON_IDEMPOTENT, TxnProducer, batch, compressed_batch,
-    enforce_acls, group_id, in_memory_server, open_broker, produce_request, server_with_super_user,
-    start_server, str_bytes, topic_resource,
+    encode_frame, enforce_acls, fill_pool, fill_pool_except, group_id, in_memory_server,
+    metadata_request, open_broker, pool_waiters, pooled_bytes, produce_request,
+    server_with_super_user, start_server, str_bytes, topic_resource,
 };
 use crate::directories::SmallDisk;
 use crate::memory_budget::{small_server, wait_until};
@@ -122,12 +124,10 @@ async fn fetch_that_has_waited_for_memory_is_authorized_again() {
     a.client = Client::authenticated_as(&a.server, ALICE);
     assert_eq!(a.try_poll().await, []);
     queue.admin.produce("t", batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(1_000_000))])).await;
-    let memory = &queue.servers[0].limits.memory;
-    let hog = memory.open_account("hog".into(), 1).empty_reservation();
-    hog.resize(memory.capacity_bytes() - 2_500_000);
+    let hog = fill_pool(&queue.servers[0], PoolKind::Responses);
 
     let (fetched, ()) = tokio::join!(a.try_poll(), async {
-        wait_until(|| memory.has_waiters()).await;
+        wait_until(|| pool_waiters(&queue.servers[0], PoolKind::Responses) > 0).await;
         assert_eq!(queue.admin.delete_acls(Operation::Read).await, 2);
         drop(hog);
     });
@@ -260,10 +260,8 @@ async fn lookups_of_one_request_do_not_wait_for_each_others_memory() {
         queue.admin.produce_batches("t", vec![(index, large.clone())]).await;
     }
     queue.set(OFFSET_RESET, "by_duration:P36500D").await;
-    // This leaves enough to decompress one batch, but not while the others are held.
-    let memory = &queue.servers[0].limits.memory;
-    let held = memory.open_account("other".into(), 1).empty_reservation();
-    held.resize(memory.capacity_bytes() - (22 << 20));
+    // This admits one lookup at a time.
+    let _hog = fill_pool_except(&queue.servers[0], PoolKind::Responses, 1 << 20);
     assert_eq!(queue.consumer(0, "a").await.poll().await, [(0, 1, 1)]);
 }
 
@@ -286,12 +284,10 @@ async fn long_list_of_aborted_transactions_is_not_kept_without_memory() {
         queue.admin.delete_records("t", count).await.unwrap();
         let mut a = queue.consumer(0, "a").await;
         a.max_records = 1;
-        let memory = &queue.servers[0].limits.memory;
-        let hog = memory.open_account("hog".into(), 1).empty_reservation();
 
-        hog.resize(memory.capacity_bytes() - memory.usage().used_bytes - 100_000);
+        let hog = fill_pool_except(&queue.servers[0], PoolKind::Responses, 100_000);
         assert_eq!(a.try_poll().await.len(), usize::from(fits), "{count}");
-        hog.resize(0);
+        drop(hog);
 
         if !fits {
             assert_eq!(a.poll().await, [(count, count, 1)]);
@@ -304,15 +300,13 @@ async fn large_assignment_is_not_kept_without_memory() {
     let mut queue = Queue::create(&[small_server()], 0).await;
     queue.admin.create_partitions("t", 10_000).await;
     queue.admin.create_topic("later", 1, &[]).await;
-    let memory = &queue.servers[0].limits.memory;
-    let held = memory.open_account("other".into(), 1).empty_reservation();
-    held.resize(memory.capacity_bytes() - memory.usage().used_bytes - 100_000);
+    let hog = fill_pool(&queue.servers[0], PoolKind::Responses);
     let mut client = Client::authenticated_as(&queue.servers[0], ALICE);
     assert_eq!(
         client.share_heartbeat("g", "m", 0).await.error_code,
         CoordinatorNotAvailable.code()
     );
-    drop(held);
+    drop(hog);
     assert_eq!(
         client.share_heartbeat("g", "m", 0).await.assignment.unwrap().topic_partitions.len(),
         2
@@ -335,16 +329,24 @@ async fn closed_connection_keeps_nothing_while_it_is_muted() {
     assert_eq!(queue.consumer(0, "b").await.poll().await, [(0, 0, 2)]);
 }
 
-/// Opens sessions with a long group id until the broker rejects one.
+const LONG_GROUP_ID_BYTES: usize = 32_000;
+
+/// Opens a session with a long group id, and returns the error code.
+async fn open_large_session(consumer: &mut Consumer, member: &str) -> i16 {
+    let request = consumer
+        .fetch_request(&[])
+        .with_topics(Vec::new())
+        .with_group_id(Some(group_id(&"g".repeat(LONG_GROUP_ID_BYTES))))
+        .with_member_id(Some(str_bytes(member)));
+    consumer.client.call(&request, 1).await.error_code
+}
+
+/// Opens large sessions until the broker rejects one.
 async fn open_large_sessions(queue: &mut Queue) -> Vec<Consumer> {
     let mut idle = Vec::new();
-    let group = group_id(&"g".repeat(32_000));
     loop {
         let mut consumer = queue.consumer(0, "a").await;
-        let member = str_bytes(&idle.len().to_string());
-        let request = consumer.fetch_request(&[]).with_topics(Vec::new());
-        let request = request.with_group_id(Some(group.clone())).with_member_id(Some(member));
-        match consumer.client.call(&request, 1).await.error_code {
+        match open_large_session(&mut consumer, &idle.len().to_string()).await {
             0 => idle.push(consumer),
             code => break assert_eq!(code, ShareSessionLimitReached.code()),
         }
@@ -356,8 +358,8 @@ async fn open_large_sessions(queue: &mut Queue) -> Vec<Consumer> {
 async fn large_idle_sessions_leave_memory_for_requests_and_for_small_sessions() {
     let mut queue = Queue::create(&[small_server()], 1).await;
     let idle = open_large_sessions(&mut queue).await;
-    let memory = &queue.servers[0].limits.memory;
-    assert!(idle.len() > 100 && memory.usage().used_bytes < memory.capacity_bytes() / 4);
+    let clients_bytes = MemoryAllotments::new(MIN_MEMORY_BYTES).clients_bytes;
+    assert!(idle.len() > 100 && idle.len() * LONG_GROUP_ID_BYTES < clients_bytes / 4);
     assert_eq!(queue.consumer(0, "b").await.poll().await, [(0, 0, 1)]);
 }
 
@@ -379,59 +381,44 @@ async fn session_that_cannot_grow_keeps_its_memory_until_it_is_closed_and_exhaus
     let _idle = open_large_sessions(&mut queue).await;
     request.topics[0].partitions = partitions(6_000);
     request.share_session_epoch += 1;
+    let mut late = queue.consumer(0, "a").await;
     let blocker = crate::write_path::block_broker_thread(&server.broker);
-    let used_bytes = || server.limits.memory.usage().used_bytes;
-    let before = used_bytes();
 
     assert_eq!(a.client.call(&request, 1).await.error_code, ShareSessionLimitReached.code());
 
     sleep(Duration::from_millis(50)).await; // A slower release of the request only weakens the test.
-    assert!(used_bytes() + 200_000 > before, "{} of {before} bytes", used_bytes());
+    let opened = timeout(Duration::from_secs(30), open_large_session(&mut late, "late")).await;
+    assert_eq!(opened, Ok(ShareSessionLimitReached.code()));
     drop(blocker);
     assert_eq!(queue.consumer(0, "b").await.poll().await, [(0, 0, 3)]);
 }
 
-#[tokio::test]
-async fn session_keeps_no_memory_of_another_connection_that_has_continued_it() {
-    let mut queue = Queue::create(&[in_memory_server()], 0).await;
-    let mut owner = queue.consumer(0, "a").await;
-    let request = owner.fetch_request(&[]).with_max_wait_ms(0);
-    assert_eq!(owner.client.call(&request.clone().with_topics(vec![]), 1).await.error_code, 0);
-    let memory = &queue.servers[0].limits.memory;
-    let max_bytes = memory.usage().used_bytes + CONNECTION_BYTES / 2;
-    let mut other = Client::authenticated_as(&queue.servers[0], ADMIN);
-    assert_eq!(other.call(&request.with_share_session_epoch(1), 1).await.error_code, 0);
-    drop(other);
-    let released = async {
-        while memory.usage().used_bytes > max_bytes {
-            sleep(Duration::from_millis(10)).await;
+#[test]
+fn closing_a_slow_consumer_for_its_memory_does_not_exhaust_a_record() {
+    let mut simulation = Simulation::start_balanced(1);
+    let server = simulation.server(1);
+    simulation.wait_for(async move {
+        let mut queue = Queue::create(std::slice::from_ref(&server), 1).await;
+        let large = encode_frame(&metadata_request(&"t".repeat(30_000), false), 12, 1);
+        for delivery in 1..=5 {
+            let mut slow = queue.consumer(0, "a").await;
+            assert_eq!(slow.poll().await, [(0, 0, delivery)]);
+            slow.client.send(&large[..100]).await;
+            wait_until(|| pooled_bytes(&server) > large.len()).await;
+            let hog = fill_pool(&server, PoolKind::Requests);
+            let mut starved = Client::new(&server);
+            starved.send(&large).await;
+            assert_eq!(timeout(Duration::from_secs(10), slow.client.receive()).await, Ok(None));
+            drop(hog);
+            assert!(starved.receive().await.is_some());
         }
-    };
-    timeout(Duration::from_secs(30), released).await.unwrap();
-}
 
-#[tokio::test]
-async fn eviction_of_its_consumer_does_not_exhaust_a_record() {
-    let servers = [in_memory_server()];
-    let mut queue = Queue::create(&servers, 1).await;
-    let memory = &servers[0].limits.memory;
-    let lighter = memory.open_account("lighter".into(), 1).empty_reservation();
-    lighter.resize(1);
-    for delivery in 1..=5 {
-        let mut evicted = queue.consumer(0, "a").await;
-        assert_eq!(evicted.poll().await, [(0, 0, delivery)]);
-        for heap_bytes in [|| 0, || 1 << 31, || 0] {
-            memory.limit_heap(heap_bytes, 1 << 30);
-            memory.shed_load();
-        }
-        assert_eq!(evicted.client.receive().await, None);
-    }
+        let mut a = queue.consumer(0, "a").await;
 
-    let mut a = queue.consumer(0, "a").await;
-
-    assert_eq!(a.poll().await, [(0, 0, 6)]);
-    assert_eq!(a.acknowledge(&[(0, 0, RELEASE)]).await, 0);
-    assert_eq!(queue.progress().await, Some((1, 0)));
+        assert_eq!(a.poll().await, [(0, 0, 6)]);
+        assert_eq!(a.acknowledge(&[(0, 0, RELEASE)]).await, 0);
+        assert_eq!(queue.progress().await, Some((1, 0)));
+    });
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use kafka_protocol::error::ResponseError::InvalidRecordState;
 use tokio::time::sleep;
 
 use super::queue::{ACCEPT, DEAD_LETTER_TOPIC, LOCK_DURATION, Queue, REJECT, RELEASE};
-use crate::common::{ConfigResource, encode_frame};
+use crate::common::{ConfigResource, encode_frame, pooled_bytes};
 use crate::faulty_store::FaultyStore;
 use crate::simulated::Simulation;
 
@@ -80,8 +80,8 @@ fn start_offsets_stay_charged_until_they_are_written_even_if_the_consumer_discon
         queue.admin.create_partitions("t", 2_000).await;
         a.partition = 1;
         wait(1).await;
-        let used_bytes = || queue.servers[OTHER].limits.memory.usage().used_bytes;
-        let charged_bytes = used_bytes() + 500_000;
+        let used_bytes = || pooled_bytes(&queue.servers[OTHER]);
+        let charged_bytes = used_bytes() + 200_000;
         slow.stall();
         let request = encode_frame(&a.fetch_request(&[]), 1, 1);
         a.client.send(&request).await;

@@ -1,18 +1,18 @@
 //! Requests that are delayed while the ACLs change.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use kafka_protocol::error::ResponseError::TopicAuthorizationFailed;
 use kafka_protocol::messages::{CreateAclsRequest, DeleteAclsRequest};
 use straum_broker::broker::BrokerOptions;
+use straum_broker::limits::memory::PoolKind;
 use straum_broker::metadata::acls::AclOptions;
 use straum_protocol::acl::Operation;
 
 use super::Simulation;
 use crate::common::{
-    allow_request, any_acl, create_topic_request, encode_frame, fetch_request, join_group_request,
-    produce_request, topic_resource,
+    NON_IDEMPOTENT, allow_request, any_acl, batch, create_topic_request, encode_frame,
+    fetch_request, fill_pool, join_group_request, topic_resource,
 };
 
 fn grant_to_bob() -> CreateAclsRequest {
@@ -34,24 +34,26 @@ fn simulation_with_acls(ports: &[u16]) -> Simulation {
 }
 
 #[test]
-fn delayed_request_fails_only_if_acls_have_changed_since_it_arrived() {
-    for changes_acls in [false, true] {
-        let mut simulation = simulation_with_acls(&[1]);
-        let memory = Arc::clone(&simulation.server(1).limits.memory);
-        let hog = memory.open_account("hog".into(), 1).empty_reservation();
-        hog.resize(memory.capacity_bytes() - 400_000);
-        let mut client = simulation.client(1);
-        let request = produce_request("u", vec![(0, Bytes::new()); 1_000]);
-        let response = simulation.runtime.spawn(async move { client.try_call(&request, 9).await });
-        simulation.advance(Duration::from_secs(26));
-        assert!(!response.is_finished());
-        if changes_acls {
-            simulation.call(1, grant_to_bob(), 2);
+fn produce_that_has_waited_for_memory_fails_only_if_its_permission_has_ended() {
+    // The first ACL of a topic ends the access of everyone else.
+    for (protected_topic, error_code) in [("t", 0), ("u", TopicAuthorizationFailed.code())] {
+        for kind in [PoolKind::Writes, PoolKind::Elements] {
+            let mut simulation = simulation_with_acls(&[1]);
+            let hog = fill_pool(&simulation.server(1), kind);
+            let mut client = simulation.client(1);
+            let batches = vec![(0, batch(NON_IDEMPOTENT, &[(1, None, "v")])); 200];
+            let produced =
+                simulation.runtime.spawn(async move { client.produce_batches("u", batches).await });
+            simulation.advance(Duration::from_secs(26));
+            assert!(!produced.is_finished());
+            let grant = allow_request("User:bob", Operation::Read, topic_resource(protected_topic));
+            assert_eq!(simulation.call(1, grant, 2).unwrap().results[0].error_code, 0);
+
+            drop(hog);
+
+            let produced = simulation.wait_for(produced).unwrap();
+            assert_eq!(produced.responses[0].partition_responses[0].error_code, error_code);
         }
-
-        drop(hog);
-
-        assert_eq!(simulation.wait_for(response).unwrap().is_none(), changes_acls);
     }
 }
 

@@ -16,6 +16,7 @@ use object_store::ObjectStore;
 use straum_broker::broker::Broker;
 use straum_broker::metadata::registers::set_register;
 use straum_engine::WriteBatch;
+use tokio::time::sleep;
 
 use super::member::{PARTITIONS, RebalanceProtocol};
 use super::{GROUPS, Simulation, numbered_topic_request};
@@ -137,6 +138,41 @@ fn resumed_broker_does_not_append_a_record_that_waited_for_it() {
     assert_eq!(produce(&mut simulation), -1);
     simulation.advance(seconds(2));
     assert_eq!(produce(&mut simulation), 0);
+}
+
+/// By default, sarama retries three times, 100 ms apart and on the same connection.
+#[test]
+fn producer_with_few_and_quick_retries_outlasts_a_pause() {
+    const PAUSE: Duration = seconds(6);
+    const RETRIES: usize = 3;
+    const BACKOFF: Duration = Duration::from_millis(100);
+    // A paused process reads a request only when it resumes. A simulated broker reads it at once.
+    for first_attempt_after in [Duration::ZERO, PAUSE] {
+        Simulation::run_on_each_journal(2, |simulation| {
+            let mut client = simulation.client(2);
+            let mut client = simulation.wait_for(async move {
+                client.create_topic("t", 1, &[]).await;
+                client
+            });
+            simulation.pause(2, PAUSE);
+            simulation.advance(first_attempt_after);
+
+            let offset = simulation.wait_for(async move {
+                let record = batch(NON_IDEMPOTENT, &[(1, None, "v")]);
+                for _ in 0..=RETRIES {
+                    let produced = client.produce_to_existing("t", record.clone()).await;
+                    let Some(error) = ResponseError::try_from_code(produced.error_code) else {
+                        return Some(produced.base_offset);
+                    };
+                    assert!(error.is_retriable(), "{error}");
+                    sleep(BACKOFF).await;
+                }
+                None
+            });
+
+            assert_eq!(offset, Some(0), "first attempt after {first_attempt_after:?}");
+        });
+    }
 }
 
 #[test]

@@ -1,4 +1,7 @@
-//! The attack on a broker process. It needs Linux, for `/proc` and for addresses in 127.0.0.0/8.
+//! The attack of one hostile client on a broker process. The broker must stay within a container of
+//! the recommended size, and a well-behaved client must see no error and a p99 under 250 ms.
+//!
+//! The attack needs Linux, for `/proc` and for addresses in 127.0.0.0/8.
 //!
 //! ```sh
 //! WORST_CASE_BROKER=$PWD/target/release/straum \
@@ -28,7 +31,9 @@ use std::time::{Duration, Instant};
 use std::{env, iter, thread};
 
 use fastrand::Rng;
+use kafka_protocol::messages::ApiKey;
 use straum_broker::api::APIS;
+use straum_broker::limits::allotments::{MAX_REQUEST_BYTES, MemoryAllotments};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -37,17 +42,33 @@ use super::bystander::{self, Sample};
 use super::delivery::{ATTACKER, Delivery, connect};
 use super::fixture::{Fixture, Scale};
 use super::report::{self, Round};
-use super::requests::{Case, MAX_VARIED_BYTES, cases, copies};
+use super::requests::{Case, MAX_VARIED_BYTES, Shape, cases, copies};
 use crate::broker_process::{BINARY, ChildProcess, free_port, isolated_command};
 use crate::common::Client;
 
-const SCALE: Scale = Scale { groups: 10_000, partitions: 50_000, large_bytes: 1_000_000 };
+const MIB: u64 = 1 << 20;
+
+/// The recommended container has this many MiB for each MB of the budget.
+const CONTAINER_FACTOR: u64 = 2;
 
 /// The address of the clients that own the fixture.
 const OWNER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 3);
 
-/// Request sizes are just under these powers of two, where limits tend to be, or under 100 MiB.
-const SIZE_EXPONENTS: [u32; 14] = [12, 12, 14, 16, 16, 17, 18, 19, 20, 21, 22, 23, 25, 27];
+/// Request sizes are just under these powers of two, unless a limit of the broker is lower.
+const SIZE_EXPONENTS: [u32; 14] = [12, 12, 14, 16, 16, 17, 18, 19, 20, 21, 22, 23, 27, 27];
+
+/// One case in this many is not shrunk to the broker's limits before it is sent.
+const EXCESSIVE_INTERVAL: usize = 8;
+
+/// Such a case may have this many times the elements that the broker admits.
+const EXCESS_FACTOR: usize = 5;
+
+/// One case in this many is followed by a `Produce` of the largest size, which is read in pieces.
+const LARGE_PRODUCE_INTERVAL: usize = 40;
+
+/// The shapes of those requests. All but `Batches` and `Bombs` have small or empty partitions.
+const LARGE_PRODUCE_SHAPES: [Shape; 4] =
+    [Shape::Empty, Shape::Repeated, Shape::Batches, Shape::Bombs];
 
 /// How long a case has the broker to itself while the broker is busy with it.
 const MAX_ROUND: Duration = Duration::from_secs(5);
@@ -191,6 +212,8 @@ struct Lingering {
 struct Attack {
     target: Target,
     fixture: Fixture,
+    /// The broker's limit on a batch, and on any request but `Produce`.
+    max_batch_bytes: usize,
     rounds: Vec<Round>,
     lingering: VecDeque<Lingering>,
 }
@@ -230,15 +253,25 @@ impl Attack {
     }
 
     /// Runs a case. While the broker closes the connection, tries again with a smaller request, to
-    /// find one that is just under its limits.
-    async fn run(&mut self, mut case: Case, delivery: Delivery) {
+    /// find one that is just under a limit that depends on the broker's state.
+    async fn run(&mut self, mut case: Case, delivery: Delivery, may_exceed_limits: bool) {
         if case.harms_topics() {
             self.maintain("restore spare topics", Fixture::restore_spare_topics).await;
         }
         if case.harms_transactions() {
             self.maintain("restore spare transaction", Fixture::restore_spare_transaction).await;
         }
-        let mut frame = case.encode(&self.fixture);
+        let mut frame = if may_exceed_limits {
+            case.max_elements *= EXCESS_FACTOR;
+            case.encode(&self.fixture)
+        } else {
+            case.shrink_to_limits(&self.fixture, self.max_batch_bytes)
+        };
+        if delivery.bytes_between_stalls().is_some() {
+            // The request holds memory even if its connection would be closed in the end.
+            self.send(&case, &frame, delivery).await;
+            return;
+        }
         let mut divisor = 8;
         while !self.send(&case, &frame, Delivery::Once).await {
             case.max_bytes = frame.len().min(case.max_bytes) * 4 / divisor;
@@ -252,6 +285,23 @@ impl Attack {
         if delivery != Delivery::Once {
             self.send(&case, &frame, delivery).await;
         }
+    }
+
+    /// Runs a `Produce` of the largest size, if the filters allow any. All deliveries are equally
+    /// likely.
+    async fn run_large_produce(&mut self, cases: &[Case], deliveries: &[Delivery], rng: &mut Rng) {
+        let is_suitable = |case: &&Case| {
+            case.api.key == ApiKey::Produce
+                && case.api.versions.contains(&case.version)
+                && LARGE_PRODUCE_SHAPES.contains(&case.shape)
+        };
+        let suitable: Vec<_> = cases.iter().filter(is_suitable).collect();
+        let Some(case) = rng.choice(suitable) else { return };
+        let mut deliveries = deliveries.to_vec();
+        deliveries.dedup();
+        let seed = rng.u64(1..1_000_000);
+        let case = Case { max_bytes: MAX_REQUEST_BYTES, max_elements: usize::MAX, seed, ..*case };
+        self.run(case, rng.choice(deliveries).unwrap(), false).await;
     }
 
     /// Returns `false` if the broker closed a connection.
@@ -362,9 +412,13 @@ impl Attack {
             if is_over {
                 return;
             }
-            let max_bytes = (1 << rng.choice(SIZE_EXPONENTS).unwrap()).min(100 << 20) - 100;
+            let max_bytes = (1 << rng.choice(SIZE_EXPONENTS).unwrap()).min(MAX_REQUEST_BYTES) - 100;
             let case = Case { max_bytes, seed: rng.u64(1..1_000_000), ..*case };
-            self.run(case, *rng.choice(&deliveries).unwrap()).await;
+            let may_exceed_limits = done % EXCESSIVE_INTERVAL == 0;
+            self.run(case, *rng.choice(&deliveries).unwrap(), may_exceed_limits).await;
+            if done % LARGE_PRODUCE_INTERVAL == 0 {
+                self.run_large_produce(&cases, &deliveries, &mut rng).await;
+            }
         }
     }
 }
@@ -395,14 +449,22 @@ async fn broker_and_bystander_survive() {
     let port = target.port;
     let client_at = async |source| Client::from_stream(connect(source, port, None).await.unwrap());
     let group = bystander::prepare(&mut client_at(Ipv4Addr::LOCALHOST).await).await;
-    let fixture = Fixture::create(SCALE, async || client_at(OWNER).await).await;
+    let budget = match usize::try_from(memory_mb).unwrap() {
+        0 => MemoryAllotments::from_cgroup(),
+        megabytes => MemoryAllotments::new(megabytes * 1_000_000),
+    };
+    let max_batch_bytes = budget.max_batch_bytes();
+    let scale =
+        Scale { groups: 10_000, partitions: 50_000, large_bytes: 1_000_000, max_batch_bytes };
+    let fixture = Fixture::create(scale, async || client_at(OWNER).await).await;
     println!(
         "Created the fixture in {:.0?}: RSS {} MB (peak {}). Attacking from {ATTACKER}.",
         started.elapsed(),
         target.memory_bytes("VmRSS:") / 1_000_000,
         target.memory_bytes("VmHWM:") / 1_000_000,
     );
-    let mut attack = Attack { target, fixture, rounds: Vec::new(), lingering: VecDeque::new() };
+    let mut attack =
+        Attack { target, fixture, max_batch_bytes, rounds: Vec::new(), lingering: VecDeque::new() };
     attack.start_round("fixture".into(), "(create the fixture)".into());
     let fixture_peak_bytes = attack.peak_rss_bytes();
 
@@ -433,8 +495,9 @@ async fn broker_and_bystander_survive() {
     failures.extend(log.panics.first().cloned());
     let peak_bytes = attack.peak_rss_bytes().max(fixture_peak_bytes);
     println!("\nPeak RSS: {} MB. Long jobs: {}.", peak_bytes / 1_000_000, log.long_jobs.len());
-    if memory_mb > 0 && peak_bytes > memory_mb * 1_000_000 {
-        failures.push(format!("the peak RSS of {peak_bytes} bytes exceeds the budget"));
+    if memory_mb > 0 && peak_bytes > CONTAINER_FACTOR * memory_mb * MIB {
+        failures
+            .push(format!("the peak RSS of {peak_bytes} bytes exceeds the recommended container"));
     }
     assert!(failures.is_empty(), "{failures:#?}");
 }

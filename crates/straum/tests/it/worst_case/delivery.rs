@@ -9,6 +9,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::sleep;
 
+use super::requests::PIECE_BYTES;
+
+/// The address of all hostile connections, which are anonymous and therefore one client.
 pub(super) const ATTACKER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
 /// The most that one case sends, over all its connections.
@@ -16,6 +19,12 @@ const MAX_TOTAL_BYTES: usize = 300 << 20;
 
 /// The pause between two steps of a slow sender or reader.
 const PAUSE: Duration = Duration::from_millis(500);
+
+/// A pause within a request that is just short of the two seconds after which a transfer is slow.
+const STALL: Duration = Duration::from_millis(1_900);
+
+/// What a transfer must move between two stalls, in bytes. It is also a piece of empty partitions.
+const TRICKLE_BYTES: usize = 80_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Delivery {
@@ -29,6 +38,10 @@ pub(super) enum Delivery {
     Crowd,
     /// Most of the request at once, and the rest byte by byte.
     SlowSender,
+    /// A stall after each piece of a `Produce`, on each of dozens of connections.
+    Stalling,
+    /// Just fast enough not to be closed as slow, on each of dozens of connections.
+    Trickling,
     /// Pipelined requests, whose responses are read at 32 KiB per second.
     SlowReader,
     /// Pipelined requests, whose responses are never read.
@@ -37,12 +50,14 @@ pub(super) enum Delivery {
 
 impl Delivery {
     /// All deliveries, with their relative frequencies.
-    pub(super) const WEIGHTS: [(Self, usize); 7] = [
+    pub(super) const WEIGHTS: [(Self, usize); 9] = [
         (Self::Once, 150),
         (Self::Pipeline, 12),
         (Self::Parallel, 12),
         (Self::Crowd, 1),
         (Self::SlowSender, 4),
+        (Self::Stalling, 1),
+        (Self::Trickling, 3),
         (Self::SlowReader, 4),
         (Self::NonReader, 4),
     ];
@@ -53,6 +68,7 @@ impl Delivery {
             Self::Once => (1, 1),
             Self::Pipeline => (1, 200),
             Self::Parallel | Self::SlowSender => (80, 1),
+            Self::Stalling | Self::Trickling => return (80, 1), // Few of them get far.
             Self::Crowd => (3_000, 1),
             Self::SlowReader | Self::NonReader => (20, 40),
         };
@@ -66,6 +82,15 @@ impl Delivery {
         !matches!(self, Self::Once | Self::Pipeline | Self::Parallel)
     }
 
+    /// Returns how much of a request is sent between two stalls, in bytes, if the sender stalls.
+    pub(super) fn bytes_between_stalls(self) -> Option<usize> {
+        match self {
+            Self::Stalling => Some(PIECE_BYTES),
+            Self::Trickling => Some(TRICKLE_BYTES),
+            _ => None,
+        }
+    }
+
     /// Sends frames on a new connection. Returns the size of the largest response.
     pub(super) async fn send(self, port: u16, frames: Vec<Bytes>) -> io::Result<u32> {
         let is_reading_late = matches!(self, Self::SlowReader | Self::NonReader);
@@ -75,7 +100,13 @@ impl Delivery {
             for frame in &frames {
                 let slow_bytes = if self == Self::SlowSender { frame.len().min(30) } else { 0 };
                 let (fast, slow) = frame.split_at(frame.len() - slow_bytes);
-                output.write_all(fast).await?;
+                let parts = fast.chunks(self.bytes_between_stalls().unwrap_or(usize::MAX));
+                for (index, part) in parts.enumerate() {
+                    if index > 0 {
+                        sleep(STALL).await;
+                    }
+                    output.write_all(part).await?;
+                }
                 for byte in slow {
                     sleep(PAUSE).await;
                     output.write_u8(*byte).await?;

@@ -39,14 +39,22 @@ const CONFIGS: [&[(&str, &str)]; 4] = [
     &[("cleanup.policy", "compact")],
 ];
 
+/// The topics that accept the largest batch. In an uncompressed topic, bombs would fill the disk.
+const TOPICS_WITH_LARGEST_BATCH: [usize; 2] = [2, 3];
+
+/// More than the size of a batch of one record, apart from that record's value, in bytes.
+const BATCH_OVERHEAD_BYTES: usize = 100;
+
 /// The size of a fixture.
 #[derive(Clone, Copy)]
 pub(super) struct Scale {
     pub(super) groups: usize,
     /// A fifth of them are in the first topic, and the others in topics of 100.
     pub(super) partitions: usize,
-    /// The size of the largest batch, and of the first group's member metadata.
+    /// The size of a large batch, and of the first group's member metadata.
     pub(super) large_bytes: usize,
+    /// The size of the largest batch that some topics accept, compressed or not.
+    pub(super) max_batch_bytes: usize,
 }
 
 pub(super) struct Topic {
@@ -83,18 +91,23 @@ pub(super) struct Fixture {
 
 impl Fixture {
     pub(super) async fn create(scale: Scale, connect: impl AsyncFn() -> Client) -> Self {
-        let Scale { groups, partitions, large_bytes } = scale;
+        let Scale { groups, partitions, large_bytes, max_batch_bytes } = scale;
         let client = &mut connect().await;
         let topic = |name, partitions| Topic { name, id: Uuid::nil(), partitions };
         let mut topics = vec![topic("t0".into(), partitions / 5)];
         topics.extend((1..=partitions * 4 / 500).map(|n| topic(format!("t{n}"), 100)));
+        let max_message_bytes = max_batch_bytes.to_string();
         for (n, topic) in topics.iter().enumerate() {
-            let configs = CONFIGS.get(n).copied().unwrap_or_default();
-            client.create_topic(&topic.name, topic.partitions.try_into().unwrap(), configs).await;
+            let mut configs = CONFIGS.get(n).copied().unwrap_or_default().to_vec();
+            if TOPICS_WITH_LARGEST_BATCH.contains(&n) {
+                configs.push(("max.message.bytes", &max_message_bytes));
+            }
+            client.create_topic(&topic.name, topic.partitions.try_into().unwrap(), &configs).await;
         }
         look_up_ids(client, &mut topics).await.unwrap();
         let spare_topics = (0..10).map(|n| topic(format!("spare{n}"), partitions / 250));
-        let bomb_sizes = [1, 4, 15, 30, 100].map(|factor| bombs(large_bytes * factor));
+        let max_value_bytes = max_batch_bytes - BATCH_OVERHEAD_BYTES;
+        let bomb_sizes = [1, 4, 15, 100].map(|factor| large_bytes * factor);
         let mut fixture = Self {
             groups: create_groups("g", groups, &topics, large_bytes, &connect).await,
             spare_groups: create_groups("spare", groups.div_ceil(25), &topics, 0, &connect).await,
@@ -107,8 +120,9 @@ impl Fixture {
                 plain_batch(NON_IDEMPOTENT, large_bytes / 16),
                 plain_batch(NON_IDEMPOTENT, large_bytes),
                 crowded_batch((large_bytes / 10).try_into().unwrap()),
+                plain_batch(NON_IDEMPOTENT, max_value_bytes),
             ],
-            bombs: bomb_sizes.concat(),
+            bombs: bomb_sizes.into_iter().chain([max_value_bytes]).flat_map(bombs).collect(),
         };
         fixture.write_records(client).await;
         fixture.open_transactions(client).await;

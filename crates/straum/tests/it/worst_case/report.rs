@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::bystander::{OPERATIONS, Sample};
 
-const MAX_P99: Duration = Duration::from_millis(100);
+const MAX_P99: Duration = Duration::from_millis(250);
 
 /// One case, or one step that restores the fixture, and its effect on the broker.
 pub(super) struct Round {

@@ -5,15 +5,27 @@ use std::io::Write;
 
 use bytes::{BufMut, Bytes};
 use fastrand::Rng;
-use straum_broker::api::ApiSpec;
+use kafka_protocol::messages::ApiKey;
+use straum_broker::api::{ApiSpec, MAX_ELEMENTS_BYTES};
+use straum_broker::limits::allotments::MAX_REQUEST_BYTES;
 use straum_protocol::acl::Operation;
-use straum_protocol::schema::{Field, FieldKind};
+use straum_protocol::schema::{self, Field, FieldKind, RequestShape};
 
 use super::fixture::{Fixture, Group, Topic, Transaction};
 use super::hints::{guess, hints};
 
-/// Just under the documented limit on a request's array elements.
-const MAX_ELEMENTS: usize = 499_000;
+/// Just under the limit on a request's elements. The arrays after the grown array add a few.
+const MAX_ELEMENTS: usize = schema::MAX_ELEMENTS as usize - 20;
+
+/// The size above which a `Produce` is read in pieces, and the size of a piece, in bytes.
+pub(super) const PIECE_BYTES: usize = 4_000_000;
+
+/// How far a request stays below the limit on the memory of its elements, in bytes. It covers what
+/// the broker adds for a small session.
+const ELEMENTS_MARGIN_BYTES: usize = 50_000;
+
+/// How often a request is shrunk toward the limits. Some requests cannot shrink.
+const MAX_SHRINK_STEPS: usize = 10;
 
 const MAX_STRING_BYTES: usize = i16::MAX as usize;
 
@@ -142,6 +154,45 @@ impl Case {
     /// Whether the request can change the transaction that it names.
     pub(super) fn harms_transactions(&self) -> bool {
         self.api.permissions.transactional_id == Some(Operation::Write)
+    }
+
+    /// Shrinks the request until it is just within the broker's limits on a frame and on its
+    /// elements, and encodes it.
+    pub(super) fn shrink_to_limits(&mut self, fixture: &Fixture, max_batch_bytes: usize) -> Bytes {
+        let is_produce = self.api.key == ApiKey::Produce;
+        let max_frame_bytes = if is_produce { MAX_REQUEST_BYTES } else { max_batch_bytes };
+        self.max_bytes = self.max_bytes.min(max_frame_bytes);
+        for _ in 0..MAX_SHRINK_STEPS {
+            let frame = self.encode(fixture);
+            if frame.len() > max_frame_bytes {
+                self.max_bytes = self.max_bytes.saturating_sub(frame.len() - max_frame_bytes);
+                continue;
+            }
+            let is_read_whole = !is_produce || frame.len() <= PIECE_BYTES;
+            let Some(shape) = self.measure(&frame).filter(|_| is_read_whole) else { return frame };
+            let bytes = self.api.elements_bytes(shape);
+            if bytes + ELEMENTS_MARGIN_BYTES <= MAX_ELEMENTS_BYTES {
+                return frame;
+            }
+            self.max_elements =
+                shape.elements * (MAX_ELEMENTS_BYTES - 2 * ELEMENTS_MARGIN_BYTES) / bytes;
+        }
+        self.encode(fixture)
+    }
+
+    /// Counts the elements of this case's frame as the broker does, unless the frame is malformed.
+    fn measure(&self, frame: &[u8]) -> Option<RequestShape> {
+        let ApiSpec { schema, first_flexible_version, .. } = *self.api;
+        let request = &frame[4..];
+        let header =
+            schema::parse_header(request, |_, version| version >= first_flexible_version).ok()?;
+        schema::validate(
+            &request[header.size_bytes..],
+            schema,
+            self.version,
+            first_flexible_version,
+        )
+        .ok()
     }
 
     /// Encodes the request as a length-prefixed frame.

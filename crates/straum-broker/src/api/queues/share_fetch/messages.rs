@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::iter::zip;
 use std::ops::Range;
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use kafka_protocol::messages::share_fetch_request::AcknowledgementBatch;
 use kafka_protocol::messages::share_fetch_response::AcquiredRecords;
 use kafka_protocol::messages::{
@@ -63,8 +63,29 @@ pub(super) struct FetchLimits {
     pub(super) is_exact: bool,
 }
 
-fn is_fetch(call: &ApiCall) -> bool {
+pub(super) fn is_fetch(call: &ApiCall) -> bool {
     call.key == ApiKey::ShareFetch as i16
+}
+
+/// Returns the group id and the member id, with which a request starts, and decodes nothing else.
+pub(super) fn peek_ids(mut body: Bytes) -> Option<(StrBytes, StrBytes)> {
+    let group = take_compact_string(&mut body)?;
+    let member = take_compact_string(&mut body)?;
+    Some((group, member))
+}
+
+/// Returns `None` if the string is null or malformed.
+fn take_compact_string(body: &mut Bytes) -> Option<StrBytes> {
+    let mut length_plus_one = 0;
+    for shift in (0..u32::BITS).step_by(7) {
+        let byte = body.try_get_u8().ok()?;
+        length_plus_one |= usize::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            break;
+        }
+    }
+    let length = length_plus_one.checked_sub(1).filter(|length| *length <= body.len())?;
+    StrBytes::try_from(body.split_to(length)).ok()
 }
 
 impl ShareRequest {
@@ -297,6 +318,18 @@ fn encode_fetch(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ids_are_found_without_decoding() {
+        let group = StrBytes::from_string("g".repeat(300));
+        let member = StrBytes::from_static_str("m");
+        let request = ShareFetchRequest::default()
+            .with_group_id(Some(group.clone().into()))
+            .with_member_id(Some(member.clone()));
+        let mut body = BytesMut::new();
+        request.encode(&mut body, 1).unwrap();
+        assert_eq!(peek_ids(body.freeze()), Some((group, member)));
+    }
 
     #[test]
     fn records_are_spliced_in_where_the_encoder_would_copy_them() {

@@ -18,10 +18,10 @@ use uuid::Uuid;
 
 use super::messages::{PartitionId, ShareRequest};
 use crate::api::call::ApiCall;
+use crate::api::session::ConnectionState;
 use crate::background::share_groups::{count_releases, delivery_rules};
 use crate::broker::Broker;
 use crate::broker::handle::BrokerHandle;
-use crate::limits::memory::SessionMemory;
 use crate::limits::per_user::PerUser;
 use crate::metrics::{Metrics, ShareEvent};
 
@@ -56,9 +56,10 @@ const MAX_RELEASES_PER_WRITE: usize = 100;
 const MAX_RELEASING_BYTES: usize = 4 << 20;
 const RELEASE_BYTES: usize = 256;
 
-/// The delivery limit for the release after an eviction: the highest count that a response can
-/// carry. The client may never have got the records, and any other client can cause an eviction.
-const DELIVERY_LIMIT_AFTER_EVICTION: u16 = i16::MAX.unsigned_abs();
+/// The delivery limit for the release after the broker has ended a session for its own reasons:
+/// the highest count that a response can carry. The client may never have got the records, and
+/// other clients can be the cause.
+const DELIVERY_LIMIT_IF_CLOSED_BY_BROKER: u16 = i16::MAX.unsigned_abs();
 
 /// Member ids are no secret, and a client must not choose what a client with other permissions
 /// fetches. The key therefore includes all that ACLs are matched against.
@@ -70,6 +71,13 @@ struct SessionKey {
     host: StrBytes,
 }
 
+impl SessionKey {
+    fn new(call: &ApiCall, group: StrBytes, member: StrBytes) -> Self {
+        let client = &call.context.client;
+        Self { group, member, principal: client.principal.clone(), host: client.host.clone() }
+    }
+}
+
 /// The share sessions of a broker.
 #[derive(Debug)]
 pub(in crate::api) struct ShareSessions {
@@ -79,8 +87,7 @@ pub(in crate::api) struct ShareSessions {
     opened_count: AtomicUsize,
     /// Has a receiver for each session, until it is closed and its release has been tried.
     unreleased: watch::Sender<()>,
-    /// The limit on the memory of all sessions, in bytes. A session's memory is never reclaimed, so
-    /// without this limit, idle connections could starve all requests.
+    /// The limit on the memory of all sessions, in bytes.
     memory: Arc<Semaphore>,
     /// [`MAX_RELEASING_BYTES`] permits.
     releasing: PerUser<Semaphore>,
@@ -98,6 +105,8 @@ pub(super) struct ShareSession {
     /// What the last fetch that a quota admitted was charged, in bytes.
     pub(super) last_charged_bytes: AtomicU64,
     key: SessionKey,
+    /// The connection that opened the session.
+    connection: Weak<ConnectionState>,
     user_hash: u64,
     state: Mutex<SessionState>,
     _unreleased: watch::Receiver<()>,
@@ -112,18 +121,10 @@ struct SessionState {
     /// it: if other requests did, they could take the same partitions' turns every time.
     rotation: usize,
     is_closed: bool,
-    /// Whether it is about to be closed because it cannot grow, which counts as an eviction.
-    lacks_memory: bool,
-    memory: Option<HeldMemory>,
-}
-
-/// The memory of a session, which counts toward two limits.
-#[derive(Debug)]
-struct HeldMemory {
-    /// Counts toward the clients' allotment.
-    reservation: SessionMemory,
-    /// Counts toward the limit on all share sessions.
-    permit: OwnedSemaphorePermit,
+    /// Whether the broker is about to close the session, because the session cannot grow, or
+    /// because the broker has closed its connection.
+    is_closed_by_broker: bool,
+    memory: Option<OwnedSemaphorePermit>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -138,7 +139,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A connection's part in share sessions. Dropping it closes those that the connection has opened.
+/// A connection's part in share sessions.
 #[derive(Debug, Default)]
 pub(crate) struct ShareConnection {
     /// The broker's sessions, once the connection has opened one.
@@ -147,12 +148,14 @@ pub(crate) struct ShareConnection {
     opened: Mutex<Vec<Weak<ShareSession>>>,
 }
 
-impl Drop for ShareConnection {
+/// Closes the share sessions that the connection has opened.
+impl Drop for ConnectionState {
     fn drop(&mut self) {
-        if let Some(registry) = self.registry.get() {
-            for session in lock(&self.opened).iter().filter_map(Weak::upgrade) {
-                registry.close_in_background(&session);
-            }
+        let Some(registry) = self.share_sessions.registry.get() else { return };
+        let is_closed_by_broker = self.closed_by_broker.load(Ordering::Relaxed);
+        for session in lock(&self.share_sessions.opened).iter().filter_map(Weak::upgrade) {
+            lock(&session.state).is_closed_by_broker |= is_closed_by_broker;
+            registry.close_in_background(&session);
         }
     }
 }
@@ -172,11 +175,11 @@ impl ShareSessions {
         })
     }
 
-    /// Makes a session's reservation cover `bytes`. Returns whether there is memory for that. If
+    /// Makes a session's permit cover `bytes`. Returns whether there is memory for that. If
     /// not, the session keeps what it has, because it stays in memory until its locks are released.
-    fn reserve(&self, call: &ApiCall, state: &mut SessionState, bytes: usize) -> bool {
-        let held = state.memory.as_ref().map(|held| &held.reservation);
-        let growth_bytes = bytes.saturating_sub(held.map_or(0, SessionMemory::bytes));
+    fn reserve(&self, state: &mut SessionState, bytes: usize) -> bool {
+        let held_bytes = state.memory.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
+        let growth_bytes = bytes.saturating_sub(held_bytes);
         if growth_bytes == 0 {
             return true;
         }
@@ -186,21 +189,26 @@ impl ShareSessions {
         {
             return false;
         }
-        // Any connection may continue a session, but the session stays with its first account. A
-        // reservation in another account would keep that connection charged after it has closed.
-        let account = held.map_or(call.scope.memory.account(), SessionMemory::account);
         let Ok(permits) = u32::try_from(growth_bytes) else { return false };
-        let permit = Arc::clone(&self.memory).try_acquire_many_owned(permits).ok();
-        let Some((growth, permit)) = account.try_reserve_spare(growth_bytes).zip(permit) else {
+        let Ok(growth) = Arc::clone(&self.memory).try_acquire_many_owned(permits) else {
             return false;
         };
-        if let Some(held) = &mut state.memory {
-            held.reservation.resize(bytes); // Takes the place of `growth`.
-            held.permit.merge(permit);
-        } else {
-            state.memory = Some(HeldMemory { reservation: SessionMemory::new(growth), permit });
+        match &mut state.memory {
+            Some(held) => held.merge(growth),
+            None => state.memory = Some(growth),
         }
         true
+    }
+
+    /// Returns the number of partitions in a member's session, or 0 if the member has no session.
+    pub(super) fn partition_count(
+        &self,
+        call: &ApiCall,
+        group: StrBytes,
+        member: StrBytes,
+    ) -> usize {
+        let session = lock(&self.sessions).get(&SessionKey::new(call, group, member)).cloned();
+        session.map_or(0, |session| session.partition_count())
     }
 
     /// Resolves when every session has ended, and the write that releases its locks is complete.
@@ -216,12 +224,7 @@ impl ShareSessions {
         request: &ShareRequest,
         max_sessions: usize,
     ) -> Result<Arc<ShareSession>, ResponseError> {
-        let key = SessionKey {
-            group: request.group.clone(),
-            member: request.member.clone(),
-            principal: call.context.client.principal.clone(),
-            host: call.context.client.host.clone(),
-        };
+        let key = SessionKey::new(call, request.group.clone(), request.member.clone());
         let session = match request.epoch {
             INITIAL_EPOCH if request.limits.is_none() => {
                 Err(ResponseError::InvalidShareSessionEpoch)
@@ -235,8 +238,8 @@ impl ShareSessions {
         let mut state = lock(&session.state);
         state.advance(request)?;
         let bytes = SESSION_BYTES + request.group.len() + state.partitions.len() * PARTITION_BYTES;
-        let has_memory = request.epoch == FINAL_EPOCH || self.reserve(call, &mut state, bytes);
-        state.lacks_memory |= !has_memory;
+        let has_memory = request.epoch == FINAL_EPOCH || self.reserve(&mut state, bytes);
+        state.is_closed_by_broker |= !has_memory;
         drop(state);
         if !has_memory {
             self.close_in_background(&session);
@@ -279,6 +282,7 @@ impl ShareSessions {
             acknowledging: Arc::default(),
             last_charged_bytes: AtomicU64::new(0),
             key: key.clone(),
+            connection: Arc::downgrade(&call.context.connection_state),
             user_hash: call.scope.user_hash,
             state,
             _unreleased: self.unreleased.subscribe(),
@@ -311,10 +315,12 @@ impl ShareSessions {
         drop(sessions);
 
         let closed = SessionState { is_closed: true, ..SessionState::default() };
-        let SessionState { partitions, memory, lacks_memory, .. } =
+        let SessionState { partitions, memory, is_closed_by_broker, .. } =
             mem::replace(&mut *lock(&session.state), closed);
-        let is_evicted = lacks_memory
-            || memory.as_ref().is_some_and(|held| held.reservation.account().is_evicted());
+        // The member may reconnect while a job of its old connection still runs.
+        let connection = session.connection.upgrade();
+        let is_closed_by_broker = is_closed_by_broker
+            || connection.is_some_and(|state| state.closed_by_broker.load(Ordering::Relaxed));
 
         let held = partitions.into_iter().filter(|(_, partition)| partition.may_hold_locks);
         let held: Vec<_> = held.map(|(id, _)| id).collect();
@@ -328,8 +334,9 @@ impl ShareSessions {
             async move {
                 let _permit =
                     releasing.acquire_many(lossless_cast(bytes.min(MAX_RELEASING_BYTES))).await;
-                let build =
-                    move |broker: &_| (session.build_release(broker, &partitions, is_evicted), ());
+                let build = move |broker: &_| {
+                    (session.build_release(broker, &partitions, is_closed_by_broker), ())
+                };
                 if let Ok(((), Ok(outcomes))) = broker.propose_with(build).await {
                     count_releases(&metrics, ShareEvent::Released, &outcomes);
                 }
@@ -415,15 +422,15 @@ impl ShareSession {
         &self,
         broker: &Broker,
         partitions: &[PartitionId],
-        is_evicted: bool,
+        is_closed_by_broker: bool,
     ) -> WriteBatch {
         let image = broker.image();
         let group = &*self.key.group;
         let mut batch = WriteBatch::default();
         image.require_group_configs(&mut batch, group);
         let mut rules = delivery_rules(&image.group_settings(group).share);
-        if is_evicted {
-            rules.delivery_limit = DELIVERY_LIMIT_AFTER_EVICTION;
+        if is_closed_by_broker {
+            rules.delivery_limit = DELIVERY_LIMIT_IF_CLOSED_BY_BROKER;
         }
         let action = ShareAction::Release { locks: LockSelector::Session(self.id), rules };
         for (topic, index) in partitions {

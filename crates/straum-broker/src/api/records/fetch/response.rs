@@ -8,16 +8,16 @@ use bytes::{BufMut, Bytes, BytesMut};
 use straum_engine::{LocatedPart, LocatedPayloads, Payload, PayloadsIter, SharedBytes};
 use straum_protocol::batch;
 
-use super::{FIRST_VERSION_WITH_TOPIC_IDS, PartitionFetchResult, TopicFetchResult};
+use super::{
+    FIRST_VERSION_WITH_SESSIONS, FIRST_VERSION_WITH_TOPIC_IDS, PartitionFetchResult,
+    TopicFetchResult,
+};
 use crate::api::call::{FramePart, ResponseFramer, ResponseResult};
 use crate::api::error_codes::ResponseErrors;
 use crate::metrics::TopicTraffic;
 
 /// The first version with the log start offset.
 const FIRST_VERSION_WITH_LOG_START: i16 = 5;
-
-/// The first version with fetch sessions, and with a top-level error code (KIP-227).
-const FIRST_VERSION_WITH_SESSIONS: i16 = 7;
 
 /// The first version with the preferred read replica (KIP-392).
 const FIRST_VERSION_WITH_READ_REPLICA: i16 = 11;

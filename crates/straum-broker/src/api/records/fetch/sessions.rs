@@ -20,7 +20,6 @@ use uuid::Uuid;
 use super::{FIRST_VERSION_WITH_TOPIC_IDS, PartitionFetchResult, TopicFetchResult};
 use crate::api::call::RequestContext;
 use crate::groups::copy_str;
-use crate::limits::memory::{MemoryBudget, SessionMemory};
 
 /// The session id of a response without a session.
 pub(super) const NO_SESSION: i32 = 0;
@@ -40,12 +39,14 @@ const SESSION_BYTES: usize = 256;
 /// The memory of a topic without partitions, in bytes, apart from its name.
 const TOPIC_BYTES: usize = size_of::<CachedTopic>() + 64;
 
+/// The memory of a topic or partition in an expanded request and in the wait lists, in bytes.
+const WAITING_ELEMENT_BYTES: usize = 136;
+
 /// The sessions that no request is using. The least recently used ones are evicted.
 #[derive(Debug)]
 pub(crate) struct FetchSessionCache {
     capacity_bytes: usize,
     idle: Mutex<IdleSessions>,
-    memory: SessionMemory,
 }
 
 #[derive(Debug, Default)]
@@ -69,6 +70,13 @@ pub(super) struct SessionSize {
     pub(super) elements: usize,
     /// The memory, in bytes.
     pub(super) bytes: usize,
+}
+
+impl SessionSize {
+    /// Returns the memory of a waiting request that has checked the session out, in bytes.
+    pub(super) fn request_bytes(self) -> usize {
+        self.bytes + self.elements * WAITING_ELEMENT_BYTES
+    }
 }
 
 #[derive(Debug)]
@@ -115,30 +123,23 @@ pub(super) struct FetchSession {
 }
 
 impl FetchSessionCache {
-    /// Creates an empty cache whose sessions count toward `budget`.
-    pub(crate) fn new(budget: &Arc<MemoryBudget>) -> Arc<Self> {
-        let account = budget.open_account("fetch sessions".into(), SESSION_BYTES);
-        Arc::new(Self {
-            capacity_bytes: budget.capacity_bytes() / CAPACITY_DIVISOR,
-            idle: Mutex::default(),
-            memory: SessionMemory::new(account.empty_reservation()),
-        })
+    /// Creates an empty cache for a broker whose clients' allotment has `clients_bytes`.
+    pub(crate) fn new(clients_bytes: usize) -> Arc<Self> {
+        Arc::new(Self { capacity_bytes: clients_bytes / CAPACITY_DIVISOR, idle: Mutex::default() })
     }
 
     fn lock(&self) -> MutexGuard<'_, IdleSessions> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the size of the session that a request continues, or zero. The request must reserve
-    /// that before it checks the session out, because the cache no longer counts it afterward.
-    pub(super) fn size(&self, request: &FetchRequest) -> SessionSize {
-        let size = || self.lock().by_id.get(&request.session_id).map(|found| found.size);
-        is_incremental(request).then(size).flatten().unwrap_or_default()
+    /// Returns the size of an idle session, or zero. A request is charged for that before it checks
+    /// the session out, because the cache no longer counts the session afterward.
+    pub(super) fn size(&self, id: i32) -> SessionSize {
+        self.lock().by_id.get(&id).map(|found| found.size).unwrap_or_default()
     }
 
     /// Returns the session that a request continues or creates, or `None` if it wants none. A full
-    /// request closes the session that it names, if that exists. The request has the memory for a
-    /// session of size `reserved`.
+    /// request closes the session that it names, if that exists.
     ///
     /// # Errors
     /// Fails if an incremental request does not match a session.
@@ -146,7 +147,6 @@ impl FetchSessionCache {
         self: &Arc<Self>,
         request: &FetchRequest,
         context: &RequestContext,
-        reserved: SessionSize,
     ) -> Result<Option<FetchSession>, ResponseError> {
         let id = request.session_id;
         let epoch = request.session_epoch;
@@ -156,8 +156,11 @@ impl FetchSessionCache {
         let principal = &context.client.principal;
         let uses_topic_ids = context.version >= FIRST_VERSION_WITH_TOPIC_IDS;
         let mut idle = self.lock();
-        let is_incremental = is_incremental(request);
-        let found = idle.by_id.get(&id).filter(|found| !is_incremental || found.size == reserved);
+        let is_incremental = is_incremental(epoch);
+        // The session may have been replaced or returned since the request was charged for it.
+        let charged_bytes = context.scope.memory.elements_bytes();
+        let is_charged = |found: &&IdleSession| found.size.request_bytes() <= charged_bytes;
+        let found = idle.by_id.get(&id).filter(|found| !is_incremental || is_charged(found));
         let found = found.map(|found| &found.state).filter(|state| state.principal == *principal);
         match found {
             _ if !is_incremental => {}
@@ -171,7 +174,6 @@ impl FetchSessionCache {
             Some(_) => {}
         }
         let previous = found.is_some().then(|| idle.remove(id)).flatten();
-        self.memory.resize(idle.bytes);
         drop(idle);
 
         let continued = previous.filter(|_| is_incremental);
@@ -209,13 +211,13 @@ impl FetchSessionCache {
         idle.by_id.insert(id, IdleSession { last_use, size, state });
         debug_assert!(idle.bytes <= self.capacity_bytes);
         debug_assert_eq!(idle.by_id.len(), idle.ids_by_last_use.len());
-        self.memory.resize(idle.bytes);
         id
     }
 }
 
-fn is_incremental(request: &FetchRequest) -> bool {
-    ![INITIAL_EPOCH, FINAL_EPOCH].contains(&request.session_epoch)
+/// Returns whether a request with this session epoch lists only what has changed.
+pub(super) fn is_incremental(epoch: i32) -> bool {
+    ![INITIAL_EPOCH, FINAL_EPOCH].contains(&epoch)
 }
 
 /// Returns a positive id. It is random, so that a client cannot continue another's session by

@@ -53,7 +53,7 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
         schema::validate(&call.body, PRODUCE, version, NEVER_FLEXIBLE).map_err(|error| {
             CloseConnection(format!("malformed Produce v{version} request: {error}"))
         })?;
-    call.reserve(shape.elements * PARTITION_BYTES).await?;
+    call.reserve_elements(shape.elements * PARTITION_BYTES).await?;
 
     let mut reader = FieldReader(&call.body);
     let has_response = reader.read_bytes(INT16) != [0, 0]; // acks

@@ -26,8 +26,8 @@ const RETRY_WINDOW: Duration = Duration::from_mins(2);
 /// The number of tracked producer and partition pairs at which the connection is closed.
 const MAX_UNRESOLVED: usize = 50_000;
 
-/// The largest table that a connection keeps while it tracks nothing.
-const RETAINED_CAPACITY: usize = 128;
+/// The capacity to which the table of a connection shrinks while it tracks nothing.
+const RETAINED_CAPACITY: usize = 64;
 
 /// The memory of a slot in that table, in bytes.
 const ENTRY_BYTES: usize = 40;
@@ -82,8 +82,9 @@ impl UnresolvedBatches {
     /// Returns the memory of the tracked batches, in bytes, after releasing what is not needed.
     pub(crate) fn memory_bytes(&self) -> usize {
         let mut oldest = self.lock();
-        if oldest.is_empty() && oldest.capacity() > RETAINED_CAPACITY {
-            oldest.shrink_to_fit();
+        let needed_capacity = RETAINED_CAPACITY.max(2 * oldest.len());
+        if oldest.capacity() > 2 * needed_capacity {
+            oldest.shrink_to(needed_capacity);
         }
         ENTRY_BYTES * oldest.capacity()
     }

@@ -1,6 +1,7 @@
 //! A compaction pass's access to a live log. The broker thread plans the reads, appends to the new
 //! compacted prefix and installs it, while the pass blocks.
 
+use std::borrow::Cow;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,6 +11,7 @@ use std::time::{Duration, Instant};
 use straum_engine::{
     Append, COMPACTED_PREFIX, Command, Offset, Outcome, ReadBudget, Rejection, WriteBatch,
 };
+use straum_protocol::batch::BatchHeader;
 use tokio::runtime::Handle;
 use uuid::Uuid;
 
@@ -20,6 +22,7 @@ use crate::background::cleaner::compaction::pass::{CompactableLog, LogSlice, Pas
 use crate::background::cleaner::compaction::rewrite::CompactedBatch;
 use crate::background::cleaner::partitions::TopicIdPartition;
 use crate::broker::handle::BrokerHandle;
+use crate::broker::work::BlockingDecompressor;
 use crate::broker::{Broker, WriteError};
 use crate::metadata::configs::CompactionConfigs;
 use crate::metrics::Metrics;
@@ -48,6 +51,7 @@ const MAX_SLEEP: Duration = Duration::from_millis(100);
 pub(super) struct LiveLog {
     broker: BrokerHandle,
     runtime: Handle,
+    decompressor: BlockingDecompressor,
     metrics: Metrics,
     target: CompactionTarget,
     log: Box<str>,
@@ -145,6 +149,7 @@ impl LiveLog {
         Self {
             broker: broker.clone(),
             runtime: Handle::current(),
+            decompressor: BlockingDecompressor::for_background(broker.pools()),
             metrics: metrics.clone(),
             target: CompactionTarget {
                 partition: candidate.partition,
@@ -266,6 +271,15 @@ impl LiveLog {
 }
 
 impl CompactableLog for LiveLog {
+    fn decompress<'a>(
+        &self,
+        header: BatchHeader,
+        batch: &'a [u8],
+    ) -> io::Result<Option<Cow<'a, [u8]>>> {
+        let records = self.decompressor.decompress(header, batch);
+        Ok(records.map_err(|_| canceled_error("the broker is stopping"))?.ok())
+    }
+
     fn read(&mut self, from: Offset) -> io::Result<Option<LogSlice>> {
         loop {
             self.throttle()?;

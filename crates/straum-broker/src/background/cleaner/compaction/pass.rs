@@ -1,12 +1,15 @@
 //! A compaction pass: two scans of a log, which produce its compacted prefix. The caller supplies
 //! the I/O.
 
+use std::borrow::Cow;
 use std::io;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use straum_engine::{AbortedTransaction, Offset, Payloads};
 use straum_protocol::aborted::AbortedBatchFilter;
+use straum_protocol::batch::BatchHeader;
+use straum_protocol::records::decompress;
 
 use super::rewrite::{BatchRewriter, CompactedBatch};
 use super::scan::{BatchSummary, KeyScanResult, KeyScanner};
@@ -38,6 +41,18 @@ pub trait CompactableLog {
     /// # Errors
     /// Any error aborts the pass.
     fn append(&mut self, batches: Vec<CompactedBatch>) -> io::Result<()>;
+
+    /// Returns the decompressed records of a batch, or `None` if the batch is unreadable.
+    ///
+    /// # Errors
+    /// Any error aborts the pass.
+    fn decompress<'a>(
+        &self,
+        header: BatchHeader,
+        batch: &'a [u8],
+    ) -> io::Result<Option<Cow<'a, [u8]>>> {
+        Ok(decompress(&header, batch).ok())
+    }
 }
 
 /// The parameters of a compaction pass.
@@ -131,7 +146,7 @@ pub fn run_pass(log: &mut impl CompactableLog, plan: &PassPlan) -> io::Result<Pa
         let count: u64 = batches().map(|payload| BatchSummary::of(&payload).record_count).sum();
         let mut number = to.record_number.checked_sub(count).ok_or(io::ErrorKind::InvalidData)?;
         for payload in batches() {
-            rewriter.rewrite_batch(&payload, &bitmap, number)?;
+            rewriter.rewrite_batch(log, &payload, &bitmap, number)?;
             number += BatchSummary::of(&payload).record_count;
             if rewriter.finished_bytes() > MAX_BUFFERED_BYTES {
                 log.append(rewriter.take_batches())?;
@@ -161,7 +176,7 @@ fn scan_keys(log: &mut impl CompactableLog, plan: &PassPlan) -> io::Result<First
         }
         let mut aborted = AbortedBatchFilter::new(aborted);
         for payload in &records {
-            scanner.scan_batch(&payload, aborted.is_aborted(&payload))?;
+            scanner.scan_batch(log, &payload, aborted.is_aborted(&payload))?;
         }
         next = end;
     }

@@ -8,8 +8,9 @@ use roaring::RoaringTreemap;
 use straum_engine::{Offset, Payload};
 use straum_protocol::batch::{self, BatchHeader, base_offset, encode_header, rebuild_with_records};
 use straum_protocol::compression::Codec;
-use straum_protocol::records::{self, RecordIter, decompress, put_record};
+use straum_protocol::records::{self, RecordIter, put_record};
 
+use super::pass::CompactableLog;
 use super::scan::BatchSummary;
 
 /// A batch of at least this many bytes is copied unchanged if all its records are retained.
@@ -91,9 +92,10 @@ impl BatchRewriter {
     /// pass.
     ///
     /// # Errors
-    /// Fails if the records cannot be compressed.
+    /// Fails if the records cannot be compressed, or `log` aborts the pass.
     pub(crate) fn rewrite_batch(
         &mut self,
+        log: &impl CompactableLog,
         payload: &Payload<'_>,
         retained: &RoaringTreemap,
         first: u64,
@@ -117,7 +119,7 @@ impl BatchRewriter {
         };
         // An unreadable batch is retained whole, like a batch that needs no change.
         let Some(header) = header.filter(needs_rewrite) else { return self.copy_verbatim(payload) };
-        let Ok(body) = decompress(&header, payload.bytes) else {
+        let Some(body) = log.decompress(header, payload.bytes)? else {
             return self.copy_verbatim(payload);
         };
 

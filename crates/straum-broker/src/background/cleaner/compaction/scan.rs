@@ -8,9 +8,10 @@ use straum_engine::{Offset, Payload};
 use straum_protocol::batch::{
     BatchHeader, base_offset, is_control, is_gap_placeholder, read_header,
 };
-use straum_protocol::records::{RecordIter, decompress};
+use straum_protocol::records::RecordIter;
 
 use super::key_map::KeyMap;
+use super::pass::CompactableLog;
 
 /// What both scans need to know about a stored batch.
 #[derive(Clone, Copy, Debug)]
@@ -86,8 +87,13 @@ impl KeyScanner {
     /// Scans the next batch. Records of aborted transactions are deleted.
     ///
     /// # Errors
-    /// Fails if the temporary file cannot be written.
-    pub(crate) fn scan_batch(&mut self, payload: &Payload<'_>, is_aborted: bool) -> io::Result<()> {
+    /// Fails if the temporary file cannot be written, or `log` aborts the pass.
+    pub(crate) fn scan_batch(
+        &mut self,
+        log: &impl CompactableLog,
+        payload: &Payload<'_>,
+        is_aborted: bool,
+    ) -> io::Result<()> {
         let BatchSummary { header, record_count: count } = BatchSummary::of(payload);
         let mut number = self.next_number;
         let end = self.next_number + count;
@@ -98,7 +104,7 @@ impl KeyScanner {
 
         let keyless_before = self.keyless;
         if let Some(header) = header
-            && let Ok(body) = decompress(&header, payload.bytes)
+            && let Some(body) = log.decompress(header, payload.bytes)?
         {
             let base = base_offset(payload);
             for record in RecordIter::new(header, &body).take(header.count as usize) {
