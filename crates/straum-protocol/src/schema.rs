@@ -12,6 +12,11 @@ use crate::records::{VARINT_CONTINUES, VARINT_VALUE_BITS, VARINT_VALUE_MASK};
 /// is ten times the partitions of the largest consumers.
 pub const MAX_ELEMENTS: u32 = 100_000;
 
+/// The maximum total size of the strings that a request's elements repeat, in bytes. An element
+/// repeats the strings of the structs around it: a partition is looked up with its topic's name and
+/// its group's id. The limit leaves each of the most elements over 2 kB.
+const MAX_REPEATED_BYTES: usize = 256 << 20;
+
 /// This many values of one byte count as one element. A share consumer may send such a value for
 /// each record that it acknowledges.
 const INT8S_PER_ELEMENT: u32 = 8;
@@ -136,17 +141,15 @@ pub fn validate(
         version,
         is_flexible: version >= first_flexible_version,
         remaining_elements: MAX_ELEMENTS,
+        enclosing_bytes: 0,
+        repeated_bytes: 0,
     };
 
-    let mut id_bytes = 0;
     let mut outer_elements = 0;
     for field in fields.iter().filter(|field| field.versions.contains(&version)) {
-        let before_bytes = skipper.rest.len();
         outer_elements += skipper.skip_field(&field.kind)? as usize;
-        if matches!(field.kind, FieldKind::String) {
-            id_bytes += before_bytes - skipper.rest.len();
-        }
     }
+    let id_bytes = skipper.enclosing_bytes;
 
     let has_tagged_fields = skipper.is_flexible && skipper.rest.first() != Some(&0);
     let tagged_fields_at = has_tagged_fields.then_some(body.len() - skipper.rest.len());
@@ -189,8 +192,14 @@ pub fn parse_header(
     let version = i16::from_be_bytes([version0, version1]);
 
     // The client id's length is never a varint (KIP-482).
-    let mut skipper =
-        FieldSkipper { rest, version, is_flexible: false, remaining_elements: MAX_TAGGED_FIELDS };
+    let mut skipper = FieldSkipper {
+        rest,
+        version,
+        is_flexible: false,
+        remaining_elements: MAX_TAGGED_FIELDS,
+        enclosing_bytes: 0,
+        repeated_bytes: 0,
+    };
     skipper.skip_string()?;
     let client_id = FIXED_HEADER_BYTES + STRING_LENGTH_BYTES..request.len() - skipper.rest.len();
     if is_flexible(key, version) {
@@ -213,6 +222,10 @@ struct FieldSkipper<'a> {
     is_flexible: bool,
     /// The number of array elements that the request may still contain.
     remaining_elements: u32,
+    /// The size of the strings so far in the structs around the cursor, in bytes.
+    enclosing_bytes: usize,
+    /// The sum of `enclosing_bytes` over all elements so far.
+    repeated_bytes: usize,
 }
 
 impl FieldSkipper<'_> {
@@ -223,9 +236,11 @@ impl FieldSkipper<'_> {
 
     fn skip_struct(&mut self, fields: &[Field]) -> Result<(), SchemaError> {
         let version = self.version;
+        let enclosing_bytes = self.enclosing_bytes;
         for field in fields.iter().filter(|field| field.versions.contains(&version)) {
             self.skip_field(&field.kind)?;
         }
+        self.enclosing_bytes = enclosing_bytes;
         if self.is_flexible { self.skip_tagged_fields(fields) } else { Ok(()) }
     }
 
@@ -235,7 +250,12 @@ impl FieldSkipper<'_> {
         match kind {
             FieldKind::Fixed(bytes) => self.skip(*bytes),
             FieldKind::Tagged { .. } => Ok(()),
-            FieldKind::String => self.skip_string(),
+            FieldKind::String => {
+                let before_bytes = self.rest.len();
+                self.skip_string()?;
+                self.enclosing_bytes += before_bytes - self.rest.len();
+                Ok(())
+            }
             FieldKind::Bytes => {
                 let length = self.read_length(ARRAY_LENGTH_BYTES)?;
                 self.skip(length.unwrap_or(0) as usize)
@@ -282,7 +302,10 @@ impl FieldSkipper<'_> {
     fn count_elements(&mut self, count: u32) -> Result<u32, SchemaError> {
         self.remaining_elements =
             self.remaining_elements.checked_sub(count).ok_or(SchemaError::LimitExceeded)?;
-        Ok(count)
+        self.repeated_bytes += count as usize * self.enclosing_bytes;
+        (self.repeated_bytes <= MAX_REPEATED_BYTES)
+            .then_some(count)
+            .ok_or(SchemaError::LimitExceeded)
     }
 
     /// Reads a length or count: a varint in flexible versions, and otherwise `width` bytes. Returns

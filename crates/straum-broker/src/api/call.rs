@@ -104,13 +104,6 @@ impl From<PoolTimeout> for CloseConnection {
     }
 }
 
-impl CloseConnection {
-    /// Returns the error of a connection that finds no room in the `producers` pool.
-    pub(crate) fn no_memory_for_producers() -> Self {
-        Self("the memory pool of producers is full: raise the broker's --memory".into())
-    }
-}
-
 /// The size of one socket write, in bytes: small enough that record batches read from disk are
 /// still in the CPU cache.
 pub(crate) const WRITE_CHUNK_BYTES: usize = 256 * 1024;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::GroupId;
-use kafka_protocol::protocol::{Encodable, Request};
+use kafka_protocol::protocol::{Encodable, Request, StrBytes};
 use tokio::time::timeout;
 
 use crate::api::call::{ApiCall, CloseConnection, HandlerFuture, RequestContext};
@@ -117,7 +117,7 @@ impl ApiCall {
             match served {
                 Ok(Ending::Response(response)) => break response,
                 Ok(Ending::Rebalance { pending, load_id }) => {
-                    break self.await_rebalance(request, pending, load_id).await?;
+                    break self.await_rebalance(request, pending, load_id).await;
                 }
                 Ok(Ending::NoRoom(NoRoom { bytes })) if Q::IS_READ_ONLY => {
                     self.scope.memory.wait_for_response(bytes).await?;
@@ -192,16 +192,20 @@ impl ApiCall {
         request: Arc<Q>,
         pending: DelayedResponse<Q::Response>,
         load_id: Option<u64>,
-    ) -> Result<Q::Response, CloseConnection> {
+    ) -> Q::Response {
         let group = GroupId(request.group().map(|id| copy_str(id)).unwrap_or_default());
         let moved = request.error_response(ResponseError::NotCoordinator);
         let unavailable = request.error_response(ResponseError::CoordinatorNotAvailable);
-        let version = self.context.version;
-        let encoded_bytes = |response: &Q::Response| response.compute_size(version).unwrap_or(0);
-        let Self { server, scope, .. } = { self };
+        let denied = request.error_response(ResponseError::GroupAuthorizationFailed);
+        let Self { server, mut context, .. } = { self };
+        context.client_id = StrBytes::default(); // It refers to the request's frame.
         drop(request);
+        let version = context.version;
+        let encoded_bytes = |response: &Q::Response| response.compute_size(version).unwrap_or(0);
         if pending.is_empty() {
-            scope.memory.release_request(group.len() + 2 * encoded_bytes(&moved));
+            let errors_bytes: usize =
+                [&moved, &unavailable, &denied].map(encoded_bytes).iter().sum();
+            context.scope.memory.release_request(group.len() + errors_bytes);
         }
 
         let response = tokio::select! {
@@ -209,25 +213,25 @@ impl ApiCall {
             response = pending => response.ok(),
             () = server.wait_for_shutdown() => None,
         };
-        let Some(response) = response else { return Ok(moved) };
+        let Some(response) = response else { return moved };
+        // The response must not wait for its memory: it would keep the members' metadata alive,
+        // which the group may replace meanwhile.
+        if !context.scope.memory.try_reserve_response(encoded_bytes(&response)) {
+            return unavailable;
+        }
 
         // The rebalance has completed only in memory. Respond once its write is applied, and only
         // if the shard was not unloaded or reloaded in the meantime.
-        let written = server
-            .broker
-            .run_in_coordinator(move |coordinator| Ok(coordinator.group(&group)?.shard.id));
+        let written = server.broker.run_in_coordinator(move |coordinator| {
+            context.authorizer(coordinator.broker().image()).authorize_group(&group)?;
+            Ok(coordinator.group(&group)?.shard.id)
+        });
         match with_coordinator_timeout(written).await.flatten() {
-            Ok(id) if Some(id) == load_id => {}
-            Err(ResponseError::CoordinatorNotAvailable) => return Ok(unavailable),
-            _ => return Ok(moved),
+            Ok(id) if Some(id) == load_id => response,
+            Err(ResponseError::CoordinatorNotAvailable) => unavailable,
+            Err(ResponseError::GroupAuthorizationFailed) => denied,
+            _ => moved,
         }
-
-        // Until it is encoded, the response only refers to the memory of its group.
-        let bytes = encoded_bytes(&response);
-        if !scope.memory.try_reserve_response(bytes) {
-            scope.memory.wait_for_response(bytes).await?;
-        }
-        Ok(response)
     }
 }
 

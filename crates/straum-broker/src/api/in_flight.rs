@@ -44,10 +44,10 @@ impl InFlight {
             }
         }
         if !scope.span.is_disabled() {
+            let _span = scope.span.enter();
             let errors = response.as_ref().map_or(&[][..], |response| response.errors.as_slice());
             tracing::debug!(
                 target: REQUESTS_TARGET,
-                parent: &scope.span,
                 duration_ms = %format_args!("{:.3}", duration.as_secs_f64() * 1_000.0),
                 response_bytes = response.as_ref().map_or(0, |response| response.size_bytes),
                 ?errors,

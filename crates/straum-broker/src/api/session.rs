@@ -71,7 +71,8 @@ impl ProducerHistory {
         }
         let empty = || account.pools().producers.empty_permit(account.client());
         let has_room = memory.get_or_insert_with(empty).try_resize(bytes);
-        has_room.then_some(()).ok_or_else(CloseConnection::no_memory_for_producers)
+        let reason = "the memory pool of producers is full: raise the broker's --memory";
+        has_room.then_some(()).ok_or_else(|| CloseConnection(reason.into()))
     }
 }
 

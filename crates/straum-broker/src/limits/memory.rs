@@ -5,16 +5,17 @@
 //!
 //! | Order | Pool | Charged |
 //! |--:|---|---|
-//! | 1 | `writes` or `requests` | The frame of a `Produce`, or of another request, before it is read |
-//! | 2 | `elements` | A constant for each array element, before the request is decoded |
-//! | 3 | `responses` | What the request builds from the broker's state or from stored records |
-//! | 4 | `work_slots` | One slot, for long work on a thread of its own |
+//! | 1 | `split_writes` | The results of a `Produce` that is read in pieces, before its first piece |
+//! | 2 | `writes` or `requests` | The frame of a `Produce`, or of another request, before it is read |
+//! | 3 | `elements` | A constant for each array element, before the request is decoded |
+//! | 4 | `responses` | What the request builds from the broker's state or from stored records |
+//! | 5 | `work_slots` | One slot, for long work on a thread of its own |
 //!
 //! A request waits only for a pool that comes after all the pools in which it holds something, so
-//! requests cannot deadlock. The same holds for a connection: its reader takes the first two pools
-//! in the order of its requests, and only the request that is answered next keeps part of the third.
+//! requests cannot deadlock. The same holds for a connection: its reader takes the first three pools
+//! in the order of its requests, and only the request that is answered next keeps `responses`.
 //!
-//! Nobody waits for the `producers` pool, which holds what a connection remembers between frames.
+//! Nobody waits for the `producers` pool, which holds what a connection remembers between requests.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -48,6 +49,10 @@ const REQUEST_BYTES: usize = 2 * 1024;
 /// write buffer of 64 MiB, so that one client waits instead of having its writes rejected.
 const MAX_WRITES_PORTION_BYTES: usize = 48 * MIB;
 
+/// What one client always leaves of the `writes` pool, in bytes. It is several pieces, so that the
+/// other clients do not wait for each other's uploads.
+const MIN_WRITES_LEFT_BYTES: usize = 16 * MIB;
+
 /// The number of work slots that every budget affords, and the budget for each further slot.
 const BASE_WORK_SLOTS: usize = 3;
 const BUDGET_BYTES_PER_WORK_SLOT: usize = 512 * MIB;
@@ -67,6 +72,8 @@ pub struct PoolTimeout(PoolKind);
 /// The pools of bytes for which a request can wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PoolKind {
+    /// The results of the `Produce` requests that are being read in pieces.
+    SplitWrites,
     /// The frames of `Produce` requests. They have a pool of their own, so that writes that wait
     /// for storage hold up no other request.
     Writes,
@@ -79,10 +86,12 @@ pub enum PoolKind {
 }
 
 impl PoolKind {
-    const ALL: [Self; 4] = [Self::Writes, Self::Requests, Self::Elements, Self::Responses];
+    const ALL: [Self; 5] =
+        [Self::SplitWrites, Self::Writes, Self::Requests, Self::Elements, Self::Responses];
 
     fn name(self) -> &'static str {
         match self {
+            Self::SplitWrites => "split_writes",
             Self::Writes => "writes",
             Self::Requests => "requests",
             Self::Elements => "elements",
@@ -95,8 +104,7 @@ impl PoolKind {
 #[derive(Debug)]
 pub struct MemoryPools {
     by_kind: [Arc<Pool>; PoolKind::ALL.len()],
-    /// The history of a connection's producers, and the results of a `Produce` that is being read
-    /// in pieces. A connection that finds no room here is closed.
+    /// The history of a connection's producers. A connection that finds no room here is closed.
     pub(crate) producers: Arc<Pool>,
     /// The slots for decompression, and for responses that are built from the metadata. The holder
     /// of a slot waits for nothing.
@@ -110,15 +118,15 @@ pub struct MemoryPools {
 impl MemoryPools {
     /// Divides the clients' allotment into pools.
     pub(crate) fn new(memory: &MemoryAllotments) -> Arc<Self> {
-        let pool = |name, divisor: usize, max_portion_bytes: usize| {
+        let pool = |name, divisor: usize| {
             let capacity_bytes = memory.clients_bytes / divisor;
-            Pool::new(name, capacity_bytes, max_portion_bytes.min(capacity_bytes / 4 * 3))
+            Pool::new(name, capacity_bytes, portion_of(capacity_bytes))
         };
         let by_kind = PoolKind::ALL.map(|kind| match kind {
-            // This takes two fifths, because the journal copies each write.
-            PoolKind::Writes => pool(kind.name(), 5, MAX_WRITES_PORTION_BYTES),
-            PoolKind::Requests | PoolKind::Elements => pool(kind.name(), 8, usize::MAX),
-            PoolKind::Responses => pool(kind.name(), 4, usize::MAX),
+            PoolKind::SplitWrites => pool(kind.name(), 16),
+            PoolKind::Writes => writes_pool(memory.clients_bytes),
+            PoolKind::Requests | PoolKind::Elements => pool(kind.name(), 8),
+            PoolKind::Responses => pool(kind.name(), 4),
         });
 
         // One client may use every core, and still leaves a slot to the other clients.
@@ -127,7 +135,7 @@ impl MemoryPools {
         let slots = affordable_slots.min(cores + 1);
         Arc::new(Self {
             by_kind,
-            producers: pool("producers", 10, usize::MAX),
+            producers: pool("producers", 10),
             work_slots: Pool::new("work_slots", slots, slots - 1),
             large_work_slot: Pool::new("large_work_slot", 1, 1),
             max_batch_bytes: memory.max_batch_bytes(),
@@ -143,6 +151,19 @@ impl MemoryPools {
     pub fn byte_pools(&self) -> impl Iterator<Item = &Arc<Pool>> {
         self.by_kind.iter().chain([&self.producers])
     }
+}
+
+/// Returns how much of a pool one client may hold.
+fn portion_of(capacity_bytes: usize) -> usize {
+    capacity_bytes / 4 * 3
+}
+
+/// Creates the `writes` pool. It takes twice its capacity, because the journal copies each write.
+fn writes_pool(clients_bytes: usize) -> Arc<Pool> {
+    let planned_bytes = clients_bytes / 5;
+    let portion_bytes = portion_of(planned_bytes).min(MAX_WRITES_PORTION_BYTES);
+    let capacity_bytes = planned_bytes.max(portion_bytes + MIN_WRITES_LEFT_BYTES);
+    Pool::new(PoolKind::Writes.name(), capacity_bytes, portion_bytes)
 }
 
 /// The memory of one connection.
@@ -350,13 +371,15 @@ struct RequestCharges {
     frame: Charge,
     elements: Option<Charge>,
     response: Option<Charge>,
+    adopted: Option<Charge>,
 }
 
 impl RequestMemory {
     /// Starts with the charge for the request's frame.
     pub(crate) fn new(frame: Charge) -> Self {
         let account = Arc::clone(&frame.account);
-        Self { account, charges: RequestCharges { frame, elements: None, response: None }.into() }
+        let charges = RequestCharges { frame, elements: None, response: None, adopted: None };
+        Self { account, charges: charges.into() }
     }
 
     /// Returns the account of the request's connection.
@@ -410,6 +433,11 @@ impl RequestMemory {
     /// Sets the response's memory to the `bytes` that it turned out to take.
     pub(crate) fn settle_response(&self, bytes: usize) {
         self.with_response(|response| response.resize(bytes));
+    }
+
+    /// Makes a charge that already covers the response part of this request's memory.
+    pub(crate) fn adopt(&self, charge: Charge) {
+        self.lock().adopted = Some(charge);
     }
 
     /// Releases all but `kept_bytes`, before a wait for which the request is not needed any more.

@@ -23,6 +23,7 @@ use bytes::{Buf, BufMut, BytesMut};
 use kafka_protocol::messages::ApiKey;
 use straum_protocol::batch;
 use straum_protocol::convert::lossless_cast;
+use straum_protocol::schema::MAX_ELEMENTS;
 use tokio::io::AsyncRead;
 use tokio::time::Instant;
 
@@ -31,7 +32,6 @@ use crate::api::records::produce::FIRST_VERSION_WITH_TOPIC_IDS;
 use crate::api::records::produce::pieces::{JoinedResponse, PIECE_BYTES, Piece};
 use crate::api::{RequestFrame, find_api};
 use crate::limits::memory::{Account, Charge};
-use crate::limits::pool::Permit;
 use crate::net::error::ConnectionError;
 use crate::net::input::Input;
 use crate::net::transfer::Transfer;
@@ -109,8 +109,6 @@ pub(super) struct ProduceSplitter<'a, R> {
     head: BytesMut,
     /// The encoded name or id of the current topic.
     topic: BytesMut,
-    /// The memory of `head` and `topic`, in the `producers` pool.
-    memory: Permit,
     topics_left: usize,
     /// The partitions of the current topic that follow `next`.
     partitions_left: usize,
@@ -121,23 +119,31 @@ pub(super) struct ProduceSplitter<'a, R> {
 }
 
 impl<'a, R: AsyncRead + Unpin> ProduceSplitter<'a, R> {
-    /// Reads a frame of `frame_bytes` up to its first records.
+    /// Waits for the memory of the results, and reads a frame of `frame_bytes` up to its first
+    /// records.
     pub(super) async fn start(
         input: &'a mut Input<R>,
-        account: &'a Account,
+        account: &'a Arc<Account>,
         format: ProduceFormat,
         frame_bytes: usize,
     ) -> Result<Self, ConnectionError> {
-        let transfer = Transfer::incoming(account);
+        let response = JoinedResponse::reserve(account).await?;
+        let fields = FieldReader {
+            input,
+            account,
+            transfer: Transfer::incoming(account),
+            format,
+            remaining_bytes: frame_bytes,
+            remaining_elements: lossless_cast(MAX_ELEMENTS),
+        };
         let mut splitter = Self {
-            fields: FieldReader { input, account, transfer, format, remaining_bytes: frame_bytes },
+            fields,
             head: BytesMut::new(),
             topic: BytesMut::new(),
-            memory: account.pools().producers.empty_permit(account.client()),
             topics_left: 0,
             partitions_left: 0,
             next: None,
-            response: JoinedResponse::new(account),
+            response,
             started_at: Instant::now(),
         };
         splitter.read_head().await?;
@@ -197,14 +203,14 @@ impl<'a, R: AsyncRead + Unpin> ProduceSplitter<'a, R> {
     async fn read_head(&mut self) -> Result<(), ConnectionError> {
         self.fields.copy(KEY_VERSION_AND_CORRELATION_ID_BYTES, &mut self.head).await?;
         // The client id's length is never a varint (KIP-482).
-        self.fields.copy_string(false, &mut self.head, &mut self.memory).await?;
+        self.fields.copy_string(false, &mut self.head).await?;
         self.fields.skip_tags().await?;
         let format = self.fields.format;
         format.put_no_tags(&mut self.head);
         // The transactional id.
-        self.fields.copy_string(format.is_flexible, &mut self.head, &mut self.memory).await?;
+        self.fields.copy_string(format.is_flexible, &mut self.head).await?;
         self.fields.copy(ACKS_AND_TIMEOUT_BYTES, &mut self.head).await?;
-        self.topics_left = self.fields.read_length().await?;
+        self.topics_left = self.fields.read_count().await?;
         Ok(())
     }
 
@@ -222,15 +228,14 @@ impl<'a, R: AsyncRead + Unpin> ProduceSplitter<'a, R> {
     async fn advance_to_next_topic(&mut self) -> Result<(), ConnectionError> {
         while self.topics_left > 0 {
             self.topics_left -= 1;
-            self.topic = BytesMut::new();
-            self.memory.resize(self.head.len());
+            self.topic.clear();
             let ProduceFormat { is_flexible, has_topic_ids } = self.fields.format;
             if has_topic_ids {
                 self.fields.copy(TOPIC_ID_BYTES, &mut self.topic).await?;
             } else {
-                self.fields.copy_string(is_flexible, &mut self.topic, &mut self.memory).await?;
+                self.fields.copy_string(is_flexible, &mut self.topic).await?;
             }
-            self.partitions_left = self.fields.read_length().await?;
+            self.partitions_left = self.fields.read_count().await?;
             if self.partitions_left > 0 {
                 return self.read_partition(true).await;
             }
@@ -259,6 +264,8 @@ struct FieldReader<'a, R> {
     format: ProduceFormat,
     /// The part of the frame that has not been consumed, in bytes.
     remaining_bytes: usize,
+    /// The number of array elements and tags that the frame may still contain.
+    remaining_elements: usize,
 }
 
 fn malformed(reason: &str) -> ConnectionError {
@@ -316,12 +323,22 @@ impl<R: AsyncRead + Unpin> FieldReader<'_, R> {
         Ok(usize::try_from(length).unwrap_or(0))
     }
 
-    /// Copies a nullable string with its length, and adds its size to `memory`.
+    async fn read_count(&mut self) -> Result<usize, ConnectionError> {
+        let count = self.read_length().await?;
+        self.count_elements(count)
+    }
+
+    fn count_elements(&mut self, count: usize) -> Result<usize, ConnectionError> {
+        let remaining = self.remaining_elements.checked_sub(count);
+        self.remaining_elements = remaining.ok_or_else(|| malformed("too many array elements"))?;
+        Ok(count)
+    }
+
+    /// Copies a nullable string with its length.
     async fn copy_string(
         &mut self,
         is_compact: bool,
         out: &mut BytesMut,
-        memory: &mut Permit,
     ) -> Result<(), ConnectionError> {
         let length = if is_compact {
             self.read_varint().await?.checked_sub(1)
@@ -339,9 +356,6 @@ impl<R: AsyncRead + Unpin> FieldReader<'_, R> {
             _ => {}
         }
         let length = length.unwrap_or(0);
-        if !memory.try_resize(memory.amount() + length) {
-            return Err(CloseConnection::no_memory_for_producers().into());
-        }
         out.reserve(length);
         self.copy(length, out).await
     }
@@ -350,7 +364,8 @@ impl<R: AsyncRead + Unpin> FieldReader<'_, R> {
         if !self.format.is_flexible {
             return Ok(());
         }
-        for _ in 0..self.read_varint().await? {
+        let count = self.read_varint().await?;
+        for _ in 0..self.count_elements(count)? {
             let _tag = self.read_varint().await?;
             let length = self.read_varint().await?;
             self.skip(length).await?;

@@ -162,7 +162,8 @@ fn pages_dashboard_and_alerts_mention_only_existing_metrics() {
     for (path, text) in texts.iter().filter(|(path, _)| !path.ends_with("CHANGELOG.md")) {
         let words = text.split(|character: char| !character.is_alphanumeric() && character != '_');
         let is_metric = |word: &&str| {
-            word.starts_with("straum_") && *word != "straum_engine"
+            let is_crate = ["straum_broker", "straum_engine", "straum_storage"].contains(word);
+            word.starts_with("straum_") && !is_crate
                 || word.starts_with("process_") && path.is_relative()
         };
         for word in words.filter(is_metric) {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_protocol::messages::produce_response::PartitionProduceResponse;
@@ -219,6 +220,34 @@ async fn request_of_100_mib_takes_little_of_the_smallest_budget() {
     assert!((PIECE_BYTES..3 * PIECE_BYTES).contains(&peak_bytes), "{peak_bytes}");
     assert!(read_logs(&mut client, "t", COUNT).await.iter().all(|log| log.len() == batch.len()));
     wait_until(|| pools_are_empty(&server)).await;
+}
+
+/// Together, their results exceed the client's portion of the pool that holds them.
+#[tokio::test]
+#[ignore = "slow"]
+async fn requests_in_pieces_wait_for_each_other_instead_of_being_closed() {
+    const COUNT: usize = 10_000;
+    let server = small_server();
+    Client::new(&server).create_topic("t", 1, &[]).await;
+    let produce = |_| async {
+        let batches = vec![(0, batch_of(450)); COUNT];
+        error_codes(&Client::new(&server).produce_batches("t", batches).await)
+    };
+
+    let results = join_all((0..6).map(produce)).await;
+
+    assert!(results.iter().all(|codes| *codes == [0; COUNT]));
+    wait_until(|| pools_are_empty(&server)).await;
+}
+
+#[tokio::test]
+async fn request_in_pieces_has_the_same_limit_on_elements() {
+    let server = small_server();
+    Client::new(&server).create_topic("t", PARTITIONS, &[]).await;
+    let mut request = same_batch_for(PARTITIONS, &batch_of(LARGE_BATCH_BYTES));
+    request.topic_data.resize(100_001, TopicProduceData::default());
+
+    assert!(Client::new(&server).try_call(&request, 9).await.is_none());
 }
 
 /// A piece also has a limit on the number of its partitions.

@@ -40,8 +40,8 @@ use crate::common::{
     batch_of, compress, compressed_batch, create_partitions_request, delete_topic_request,
     encode_frame, fetch_request, fill_pool, fill_pool_except, group_id, in_memory_server, is_cold,
     iter_batches, join_group_request, list_offsets_request, offset_commit_request,
-    partition_log_name, pool_waiters, pooled_bytes, produce_request, start_server, str_bytes,
-    topic_name,
+    partition_log_name, pool_waiters, pooled_bytes, produce_request, server_with_super_user,
+    start_server, str_bytes, topic_name,
 };
 use crate::compaction::{COMPACTED, DAY_MS, advance_and_compact};
 use crate::faulty_store::FaultyStore;
@@ -237,14 +237,15 @@ fn many_producers_and_consumers_on_one_laptop_never_wait() {
 }
 
 #[tokio::test]
-async fn slow_sender_of_a_frame_larger_than_the_pool_delays_no_other_client() {
+async fn slow_sender_of_a_frame_larger_than_its_portion_delays_no_other_client() {
     let server = small_server();
     let mut slow = Client::authenticated_as(&server, EVE);
     slow.create_topic("t", 1, &[("max.message.bytes", "12000000")]).await;
     let frame = encode_frame(&produce_request("t", vec![(0, batch_of(10_000_000))]), 9, 1);
     let (start, rest) = frame.split_at(100_000);
     slow.send(start).await;
-    wait_until(|| held_bytes(&server, Writes) > pool(&server, Writes).usage().capacity).await;
+    let portion_bytes = server.broker.memory().clients_bytes / 5 * 3 / 4;
+    wait_until(|| held_bytes(&server, Writes) > portion_bytes).await;
 
     let mut other = Client::new(&server);
     for offset in 0..3 {
@@ -678,6 +679,53 @@ async fn oversized_request_closes_only_its_connection() {
 
     assert_eq!(Client::new(&server).produce("t", batch_of(1)).await.error_code, 0);
     wait_until(|| pools_are_empty(&server)).await;
+}
+
+#[tokio::test]
+async fn member_that_waits_for_a_rebalance_is_authorized_again() {
+    let server = server_with_super_user(ALICE, false);
+    let join = join_group_request("g").with_rebalance_timeout_ms(60_000);
+    let mut alice = Client::authenticated_as(&server, ALICE);
+    let joined = alice.call(&join, 2).await;
+    let rejoin = join.clone().with_member_id(joined.member_id);
+    let mut eve = Client::authenticated_as(&server, EVE);
+    let waiting = tokio::spawn(async move { eve.call(&join, 2).await.error_code });
+    let members = |broker: &Broker| {
+        broker.coordinator().groups().get(&group_id("g")).map(|group| group.member_count())
+    };
+    while server.broker.read(members).await.unwrap() != Some(2) {}
+
+    let enforce = WriteBatch::from_iter([set_register(ACLS_ENFORCED, b"")]);
+    server.broker.propose(enforce).await.unwrap();
+
+    assert_eq!(alice.call(&rejoin, 2).await.error_code, 0);
+    assert_eq!(waiting.await.unwrap(), ResponseError::GroupAuthorizationFailed.code());
+}
+
+/// A waiting response would keep the members' metadata in memory after the group has replaced it.
+#[tokio::test]
+async fn response_to_a_rebalance_does_not_wait_for_memory() {
+    let server = small_server();
+    let mut join = join_group_request("g").with_rebalance_timeout_ms(60_000);
+    join.protocols[0].metadata = vec![0; 500_000].into();
+    let _scarce = fill_pool(&server, Responses);
+
+    let joined = timeout(TIMEOUT, Client::new(&server).call(&join, 2)).await.unwrap();
+
+    assert_eq!(joined.error_code, ResponseError::CoordinatorNotAvailable.code());
+}
+
+#[tokio::test]
+async fn request_cannot_repeat_a_long_id_for_each_of_many_partitions() {
+    let server = small_server();
+    let topic = OffsetFetchRequestTopic::default()
+        .with_name(topic_name("t"))
+        .with_partition_indexes((0..20_000).collect());
+    let request = OffsetFetchRequest::default().with_topics(Some(vec![topic]));
+    for (id_bytes, is_answered) in [(1_000, true), (32_000, false)] {
+        let request = request.clone().with_group_id(group_id(&"g".repeat(id_bytes)));
+        assert_eq!(Client::new(&server).try_call(&request, 5).await.is_some(), is_answered);
+    }
 }
 
 /// The limit is 100,000 elements, and the topic is one of them.

@@ -266,7 +266,9 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
         history.charge(scope.memory.account())?;
 
         if let Some(piece) = piece {
-            let Some(all_topics) = piece.join(topics)? else { return Ok(None) };
+            let Some(all_topics) = piece.join(&topics, version, &scope.memory)? else {
+                return Ok(None);
+            };
             topics = all_topics;
         } else if writes.len() > 1 {
             topics = merge_topics(topics);

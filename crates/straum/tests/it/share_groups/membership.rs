@@ -65,19 +65,21 @@ async fn members_get_all_partitions_of_their_topics_and_survive_restart() {
 
 #[tokio::test]
 async fn rejected_heartbeats_create_no_group_and_no_member() {
-    let client = &mut Client::new(&in_memory_server());
+    let server = in_memory_server();
+    let client = &mut Client::new(&server);
     let join = |member: &str| share_heartbeat_request("g", member, 0);
-    let too_many_topics = vec![topic_name("t"); 100_001];
     for (request, expected) in [
         (join(""), InvalidRequest),
         (join(&"m".repeat(37)), InvalidRequest),
         (join("m").with_subscribed_topic_names(Some(Vec::new())), InvalidRequest),
         (join("m").with_member_epoch(-2), InvalidRequest),
         (join("m").with_member_epoch(1), GroupIdNotFound),
-        (join("m").with_subscribed_topic_names(Some(too_many_topics)), GroupMaxSizeReached),
     ] {
         assert_eq!(client.call(&request, 1).await.error_code, expected.code());
     }
+    // So many names exceed the limit on the elements of a request, which closes the connection.
+    let too_many = join("m").with_subscribed_topic_names(Some(vec![topic_name("t"); 100_001]));
+    assert!(Client::new(&server).try_call(&too_many, 1).await.is_none());
     assert_eq!(client.list_groups().await, []);
     client.set_config(ConfigResource::Cluster, "group.share.max.size", "1").await;
     for (member, expected) in [("a", 0), ("b", GroupMaxSizeReached.code()), ("a", 0)] {

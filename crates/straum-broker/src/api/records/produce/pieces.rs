@@ -3,19 +3,26 @@
 use std::mem;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use bytes::{Buf, BytesMut};
 use foldhash::HashMap;
-use kafka_protocol::messages::produce_response::{
-    BatchIndexAndErrorMessage, PartitionProduceResponse, TopicProduceResponse,
-};
+use kafka_protocol::messages::produce_response::TopicProduceResponse;
+use kafka_protocol::protocol::{Decodable, Encodable};
 use tokio::time::Instant;
 
 use crate::api::call::CloseConnection;
-use crate::limits::memory::Account;
-use crate::limits::pool::Permit;
+use crate::limits::memory::{Account, Charge, PoolKind, PoolTimeout, RequestMemory};
 
 /// The size of a piece, in bytes, unless one batch is larger. It is just below 4 MiB, from which
 /// the allocator would map new memory for each piece.
 pub(crate) const PIECE_BYTES: usize = 4_000_000;
+
+/// The memory for which a request waits before its first piece, in bytes. It covers the request's
+/// header and the results of 10,000 partitions. Further results are charged without a wait, which
+/// could deadlock, since earlier results are released only when their request has ended.
+const RESERVED_BYTES: usize = 512 * 1024;
+
+/// The maximum size of a request's results, in bytes. That of 100,000 appended batches is 3.6 MB.
+const MAX_RESULTS_BYTES: usize = 6 << 20;
 
 /// Marks a frame as a piece of a larger request.
 #[derive(Clone, Debug)]
@@ -34,47 +41,57 @@ pub(crate) struct JoinedResponse(Mutex<Results>);
 
 #[derive(Debug)]
 struct Results {
-    topics: Vec<TopicProduceResponse>,
-    /// The memory of `topics`, in the `producers` pool. Waiting for it could deadlock, because
-    /// earlier results are released only when their request has been read to its end.
-    memory: Permit,
+    /// The entries of topics, encoded one after another, which takes a quarter of the memory.
+    encoded: BytesMut,
+    /// `None` once the last piece has taken it over.
+    memory: Option<Charge>,
 }
 
 impl JoinedResponse {
-    pub(crate) fn new(account: &Account) -> Arc<Self> {
-        let memory = account.pools().producers.empty_permit(account.client());
-        Arc::new(Self(Mutex::new(Results { topics: Vec::new(), memory })))
+    /// Waits for the memory of a request's results.
+    pub(crate) async fn reserve(account: &Arc<Account>) -> Result<Arc<Self>, PoolTimeout> {
+        let memory = Some(account.charge(PoolKind::SplitWrites, RESERVED_BYTES).await?);
+        Ok(Arc::new(Self(Mutex::new(Results { encoded: BytesMut::new(), memory }))))
     }
 }
 
 impl Piece {
-    /// Adds the results of this piece. Returns those of the whole request if this piece is its
-    /// last. They stay charged until the pieces are dropped.
+    /// Adds the results of this piece. If this piece is the last, returns the results of the whole
+    /// request, whose memory then becomes part of the piece's `memory`.
     ///
     /// # Errors
-    /// Returns [`CloseConnection`] if there is no memory to keep the results.
+    /// Returns [`CloseConnection`] if the results are too large.
     pub(super) fn join(
         &self,
-        mut topics: Vec<TopicProduceResponse>,
+        topics: &[TopicProduceResponse],
+        version: i16,
+        memory: &RequestMemory,
     ) -> Result<Option<Vec<TopicProduceResponse>>, CloseConnection> {
-        let mut results = self.response.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let bytes = results.memory.amount() + topics.iter().map(memory_bytes).sum::<usize>();
-        if !results.memory.try_resize(bytes) {
-            return Err(CloseConnection::no_memory_for_producers());
+        let unencodable = |error| CloseConnection(format!("cannot encode response: {error}"));
+        let results = &mut *self.response.0.lock().unwrap_or_else(PoisonError::into_inner);
+        for topic in topics {
+            topic.encode(&mut results.encoded, version).map_err(unencodable)?;
         }
-        results.topics.append(&mut topics);
-        Ok(self.is_last.then(|| merge_topics(mem::take(&mut results.topics))))
-    }
-}
+        if results.encoded.len() > MAX_RESULTS_BYTES {
+            return Err(CloseConnection("too many batches of a request have failed".into()));
+        }
+        if let Some(charge) = &mut results.memory {
+            charge.resize(RESERVED_BYTES.max(results.encoded.capacity()));
+        }
+        if !self.is_last {
+            return Ok(None);
+        }
 
-fn memory_bytes(topic: &TopicProduceResponse) -> usize {
-    let partition_bytes = |partition: &PartitionProduceResponse| {
-        size_of_val(partition)
-            + partition.error_message.as_ref().map_or(0, |message| message.len())
-            + partition.record_errors.len() * size_of::<BatchIndexAndErrorMessage>()
-    };
-    let listed_bytes: usize = topic.partition_responses.iter().map(partition_bytes).sum();
-    size_of_val(topic) + topic.name.len() + listed_bytes
+        if let Some(charge) = results.memory.take() {
+            memory.adopt(charge);
+        }
+        let mut encoded = mem::take(&mut results.encoded).freeze();
+        let mut parts = Vec::new();
+        while encoded.has_remaining() {
+            parts.push(TopicProduceResponse::decode(&mut encoded, version).map_err(unencodable)?);
+        }
+        Ok(Some(merge_topics(parts)))
+    }
 }
 
 /// Merges the entries of each topic into its first, because clients expect one entry per topic.
