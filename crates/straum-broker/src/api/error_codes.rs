@@ -1,12 +1,15 @@
 //! Finds the error codes in a response, for the metrics and the audit log. A response type cannot
 //! be encoded unless it is listed here.
 
+use std::fmt;
+
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages;
 use kafka_protocol::protocol::{Encodable, HeaderVersion};
+use straum_protocol::names::error_name;
 
 /// The distinct errors of one response, at any level: request, topic, partition or member.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct ResponseErrors(Vec<ResponseError>);
 
 impl ResponseErrors {
@@ -22,6 +25,14 @@ impl ResponseErrors {
     /// Returns the errors in the order in which they first occur.
     pub(crate) fn as_slice(&self) -> &[ResponseError] {
         &self.0
+    }
+}
+
+/// Lists the errors by Kafka's names.
+impl fmt::Display for ResponseErrors {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let names: Vec<_> = self.0.iter().copied().map(error_name).collect();
+        write!(f, "[{}]", names.join(","))
     }
 }
 
@@ -82,7 +93,6 @@ response_bodies! {
     DescribeAclsResponse: error_code;
     DescribeClientQuotasResponse: error_code;
     DescribeClusterResponse: error_code;
-    DescribeConfigsResponse: results.error_code;
     DescribeDelegationTokenResponse: error_code;
     DescribeGroupsResponse: groups.error_code;
     DescribeLogDirsResponse: error_code, results.error_code;

@@ -4,9 +4,10 @@ use std::future::poll_fn;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
+use straum_protocol::names::api_name;
 use tokio::time::Instant;
 
-use crate::api::call::{PendingResponse, ResponseResult};
+use crate::api::call::{CloseConnection, PendingResponse, ResponseResult};
 use crate::api::server::ServerState;
 use crate::broker::jobs::{CURRENT_REQUEST, RequestScope};
 use crate::logging::REQUESTS_TARGET;
@@ -29,7 +30,9 @@ impl InFlight {
     /// Fails if no response is possible.
     pub(crate) async fn respond(self, server: &ServerState) -> ResponseResult {
         let Self { scope, response, started_at, is_partial } = self;
-        let response = in_scope(&scope, response).await?;
+        let response = in_scope(&scope, response).await.map_err(|CloseConnection(reason)| {
+            CloseConnection(format!("{} request: {reason}", api_name(scope.api_key)))
+        })?;
         if is_partial {
             return Ok(response);
         }
@@ -45,12 +48,12 @@ impl InFlight {
         }
         if !scope.span.is_disabled() {
             let _span = scope.span.enter();
-            let errors = response.as_ref().map_or(&[][..], |response| response.errors.as_slice());
+            let errors = response.as_ref().map(|response| response.errors.clone());
             tracing::debug!(
                 target: REQUESTS_TARGET,
                 duration_ms = %format_args!("{:.3}", duration.as_secs_f64() * 1_000.0),
                 response_bytes = response.as_ref().map_or(0, |response| response.size_bytes),
-                ?errors,
+                errors = %errors.unwrap_or_default(),
                 "request completed"
             );
         }

@@ -432,9 +432,15 @@ impl<S: MemberState> Members<S> {
         let old_bytes = predecessor.map_or(0, |member| Self::MEMBER_BYTES + member.info_bytes);
         let state_bytes = if predecessor.is_none() { S::default().memory_bytes() } else { 0 };
         let new_bytes = Self::MEMBER_BYTES + info.memory_bytes() + state_bytes;
-        let fits = info.lengths().sum::<usize>() <= MAX_MEMBER_BYTES
-            && allowance.admits(old_bytes, new_bytes);
-        if !fits {
+        if info.lengths().sum::<usize>() > MAX_MEMBER_BYTES {
+            return Err(ResponseError::GroupMaxSizeReached);
+        }
+        if !allowance.admits(old_bytes, new_bytes) {
+            // The client only reports that the group has too many members.
+            tracing::warn!(
+                member_bytes = new_bytes,
+                "rejecting a group member, because the groups' memory is full; raise --memory"
+            );
             return Err(ResponseError::GroupMaxSizeReached);
         }
         Ok(allowance.after_adding(new_bytes.saturating_sub(old_bytes)))

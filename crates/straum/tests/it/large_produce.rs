@@ -236,7 +236,7 @@ async fn requests_in_pieces_wait_for_each_other_instead_of_being_closed() {
 
     let results = join_all((0..6).map(produce)).await;
 
-    assert!(results.iter().all(|codes| *codes == [0; COUNT]));
+    assert!(results.iter().all(|codes| *codes == vec![0; COUNT]));
     wait_until(|| pools_are_empty(&server)).await;
 }
 

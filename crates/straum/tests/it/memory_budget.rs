@@ -16,6 +16,7 @@ use kafka_protocol::messages::{
     ApiVersionsRequest, DescribeConfigsRequest, FetchRequest, FetchResponse, OffsetCommitRequest,
     OffsetFetchRequest, ProduceRequest, SyncGroupRequest,
 };
+use kafka_protocol::protocol::Encodable;
 use straum_broker::api::server::ServerState;
 use straum_broker::api::session::Session;
 use straum_broker::broker::{Broker, BrokerOptions};
@@ -965,6 +966,27 @@ async fn large_describes_that_do_not_fit_together_all_finish() {
     let describes = (0..6).map(|_| async { Client::new(&server).try_call(&request, 4).await });
     let responses = timeout(TIMEOUT, join_all(describes)).await.unwrap();
     assert!(responses.iter().all(Option::is_some));
+}
+
+/// A group has configs whether it exists or not, so no large state is needed.
+#[tokio::test]
+#[ignore = "slow"]
+async fn configs_beyond_the_largest_response_fail_without_a_disconnect() {
+    const GROUP_RESOURCE: i8 = 32;
+    let server = small_server();
+    let resources = (0..10_000).map(|number| {
+        let resource = DescribeConfigsResource::default().with_configuration_keys(None);
+        resource
+            .with_resource_type(GROUP_RESOURCE)
+            .with_resource_name(str_bytes(&number.to_string()))
+    });
+    let request = DescribeConfigsRequest::default().with_resources(resources.collect());
+
+    let response = Client::new(&server).call(&request.with_include_documentation(true), 4).await;
+
+    let codes: Vec<_> = response.results.iter().map(|result| result.error_code).collect();
+    assert_eq!([codes[0], codes[9_999]], [0, ResponseError::PolicyViolation.code()]);
+    assert!(response.compute_size(4).unwrap() > server.broker.memory().max_batch_bytes());
 }
 
 /// Each repetition would list the partition's aborted transactions again.

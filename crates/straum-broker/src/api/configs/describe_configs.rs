@@ -4,22 +4,24 @@ use std::collections::HashSet;
 use std::mem;
 use std::path::Path;
 
+use kafka_protocol::error::ResponseError;
+use kafka_protocol::messages::DescribeConfigsRequest;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::describe_configs_response::{
     DescribeConfigsResourceResult, DescribeConfigsResult, DescribeConfigsSynonym,
 };
-use kafka_protocol::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
 use kafka_protocol::protocol::StrBytes;
 
 use crate::api::call::{ApiCall, CloseConnection, RequestContext};
 use crate::api::configs::broker_logger;
+use crate::api::configs::described_resources::DescribedResources;
 use crate::api::configs::resources::{
     BROKER_LOGGER_RESOURCE, BROKER_RESOURCE, CLIENT_METRICS_RESOURCE, GROUP_RESOURCE,
     TOPIC_RESOURCE, authorize_group_resource, config_source_code, unsupported_resource_error,
     validate_broker_id,
 };
 use crate::api::errors::ApiError;
-use crate::api::read::ClusterView;
+use crate::api::read::{ClusterView, ResponseTooLarge};
 use crate::api::wire::{to_wire_message, to_wire_string};
 use crate::auth::authorizer::Authorizer;
 use crate::metadata::batch_limit;
@@ -48,7 +50,7 @@ enum ConfigResource<'a> {
 pub(crate) async fn handle(
     call: ApiCall,
     mut request: DescribeConfigsRequest,
-) -> Result<DescribeConfigsResponse, CloseConnection> {
+) -> Result<DescribedResources, CloseConnection> {
     let data_dir = call.server.broker.read_local(|broker| broker.data_dir().to_owned()).await?;
     let memory = call.server.broker.memory();
     let mut resources = mem::take(&mut request.resources);
@@ -63,15 +65,9 @@ pub(crate) async fn handle(
     let describe = move |view: &ClusterView<'_>,
                          context: &RequestContext,
                          resource: &DescribeConfigsResource| {
-        let result = DescribeConfigsResult::default()
-            .with_resource_type(resource.resource_type)
-            .with_resource_name(resource.resource_name.clone());
         let resolved = match resolve_resource(view, &context.authorizer(view.image), resource) {
             Ok(resolved) => resolved,
-            Err(ApiError { error, reason }) => {
-                let result = result.with_error_code(error.code());
-                return result.with_error_message(Some(to_wire_message(&reason)));
-            }
+            Err(error) => return error_result(resource, &error),
         };
         let mut configs: Vec<_> = CONFIG_DEFS
             .iter()
@@ -87,20 +83,43 @@ pub(crate) async fn handle(
         if let Some(keys) = resource.configuration_keys.as_ref().filter(|keys| !keys.is_empty()) {
             debug_assert!(keys.is_sorted());
             configs.retain(|config| keys.binary_search(&config.name).is_ok());
-            configs.shrink_to_fit(); // Only the retained configs are charged.
         }
         for config in configs.iter_mut().filter(|config| batch_limit::applies_to(&config.name)) {
             if let Some(text) = &mut config.documentation {
                 *text = to_wire_string(&format!("{text} {}", batch_limit::describe(memory)));
             }
         }
-        result.with_configs(configs)
+        empty_result(resource).with_configs(configs)
     };
     call.read_metadata(move |view, context| {
-        let results = resources.iter().map(|resource| describe(view, context, resource));
-        Ok(DescribeConfigsResponse::default().with_results(context.collect_entries(results)?))
+        let reason =
+            "the response is full: ask for fewer resources, or raise the broker's --memory";
+        let is_full = ApiError::new(ResponseError::PolicyViolation, reason);
+        let mut described = DescribedResources::default();
+        for resource in &resources {
+            let result = if described.size_bytes() < memory.max_batch_bytes() {
+                describe(view, context, resource)
+            } else {
+                error_result(resource, &is_full)
+            };
+            // Only a string of over 32 KiB cannot be encoded.
+            described.push(&result, context.version).map_err(|_| ResponseTooLarge)?;
+        }
+        Ok(described)
     })
     .await
+}
+
+fn empty_result(resource: &DescribeConfigsResource) -> DescribeConfigsResult {
+    DescribeConfigsResult::default()
+        .with_resource_type(resource.resource_type)
+        .with_resource_name(resource.resource_name.clone())
+}
+
+fn error_result(resource: &DescribeConfigsResource, failure: &ApiError) -> DescribeConfigsResult {
+    empty_result(resource)
+        .with_error_code(failure.error.code())
+        .with_error_message(Some(to_wire_message(&failure.reason)))
 }
 
 fn resolve_resource<'a>(

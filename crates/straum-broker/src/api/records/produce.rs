@@ -31,6 +31,7 @@ use sequences::{TrackedBatch, UnresolvedBatches};
 use straum_engine::{Append, Outcome, WriteBatch, system};
 use straum_protocol::batch::{self, BatchHeader, NO_TIMESTAMP, StaticApiError, codec_id};
 use straum_protocol::compression::Codec;
+use straum_protocol::names::error_name;
 use straum_protocol::records::{
     Decompressor, RecordIter, RecordsSummary, is_concatenated, validate_records,
 };
@@ -52,6 +53,7 @@ use crate::broker::jobs::RequestScope;
 use crate::broker::work::run_decompression;
 use crate::broker::{Broker, WriteError, WriteResult};
 use crate::groups::copy_str;
+use crate::logging::{REQUESTS_TARGET, truncate_for_log};
 use crate::metadata::configs::TopicConfigs;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::topics::Topic;
@@ -76,6 +78,9 @@ const MAX_RECORD_ERRORS: usize = 1_000;
 /// How many of the listed records have a reason. The limit is low, because no memory is reserved
 /// for a response that is much larger than its request.
 const MAX_RECORD_ERROR_REASONS: usize = 10;
+
+/// The maximum number of rejected batches that are logged for a request.
+const MAX_LOGGED_REJECTIONS: usize = 10;
 
 /// Kafka's message. The details are in the record errors.
 const INVALID_TIMESTAMP_MESSAGE: &str =
@@ -264,6 +269,9 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
             ));
         }
         history.charge(scope.memory.account())?;
+        if !scope.span.is_disabled() {
+            log_rejections(&topics, &server.broker.image());
+        }
 
         if let Some(piece) = piece {
             let Some(all_topics) = piece.join(&topics, version, &scope.memory)? else {
@@ -428,6 +436,28 @@ fn topic_responses(
             .with_partition_responses(partitions)
     });
     topics.collect()
+}
+
+/// Logs why the first batches of a request were rejected. No reason quotes a record.
+fn log_rejections(topics: &[TopicProduceResponse], image: &MetadataImage) {
+    let partitions = topics.iter().flat_map(|topic| {
+        let name =
+            image.topic_by_id(topic.topic_id).map_or(topic.name.as_str(), |topic| &topic.name);
+        topic.partition_responses.iter().map(move |partition| (name, partition))
+    });
+    let rejections = partitions.filter_map(|(topic, partition)| {
+        Some((topic, partition, ResponseError::try_from_code(partition.error_code)?))
+    });
+    for (topic, partition, error) in rejections.take(MAX_LOGGED_REJECTIONS) {
+        tracing::debug!(
+            target: REQUESTS_TARGET,
+            topic = truncate_for_log(topic),
+            partition = partition.index,
+            error = %error_name(error),
+            reason = partition.error_message.as_deref(),
+            "record batch rejected"
+        );
+    }
 }
 
 /// Looks up a requested topic by name or by id, depending on the request version.
