@@ -149,6 +149,19 @@ fn handlers_and_connections_neither_know_the_storage_mode_nor_mutate_the_broker(
 }
 
 #[test]
+fn only_the_runners_and_the_paths_of_records_handle_memory() {
+    for subject in ["cluster", "configs", "groups", "security", "topics", "transactions"] {
+        let forbidden = ["scope.memory", "limits::memory", "limits::pool"];
+        // A console's connection tells its account for which user it acts.
+        assert_absent(
+            &format!("straum-broker/src/api/{subject}"),
+            &forbidden,
+            &["peer_message.rs"],
+        );
+    }
+}
+
+#[test]
 fn broker_errors_are_typed() {
     for (path, text) in server_files() {
         for line in without_unit_tests(&text).lines() {
