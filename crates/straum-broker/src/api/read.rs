@@ -2,7 +2,7 @@
 //!
 //! The size of such a response is known only once it exists. A response is therefore built where
 //! few can be built at once, which is the broker's thread or a work slot, and tries the `responses`
-//! pool there. If the pool has no room, the response is dropped, and built again after the wait.
+//! pool there. If the pool is full, the response is dropped, and built again after the wait.
 
 use std::sync::Arc;
 
@@ -43,7 +43,7 @@ impl From<ResponseTooLarge> for CloseConnection {
     }
 }
 
-/// Something was built and dropped again, because the `responses` pool had no room for it.
+/// Something was built and dropped again, because the `responses` pool was full.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct NoRoom {
     /// The memory to wait for, in bytes.

@@ -61,7 +61,7 @@ impl ProducerHistory {
     /// Charges the history to the `producers` pool, unless the history is small.
     ///
     /// # Errors
-    /// Returns [`CloseConnection`] if the history has grown, and the pool has no room.
+    /// Returns [`CloseConnection`] if the history has grown, and the pool is full.
     pub(crate) fn charge(&self, account: &Account) -> Result<(), CloseConnection> {
         let bytes = self.transactions.memory_bytes() + self.batches.memory_bytes();
         let mut memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);

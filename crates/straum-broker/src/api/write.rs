@@ -3,7 +3,7 @@
 //! the state that it validated, and on the absence of a revocation since.
 //!
 //! The size of a write batch is known only once it exists, since a small request can rewrite a
-//! large register. If the `responses` pool has no room for a write batch, the write batch is
+//! large register. If the `responses` pool cannot hold a write batch, the write batch is
 //! dropped, and planned again after the wait.
 
 use std::future;

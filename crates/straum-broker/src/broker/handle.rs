@@ -73,9 +73,9 @@ impl std::error::Error for BrokerError {}
 /// # use straum_broker::broker::handle::BrokerHandle;
 /// fn spawn_reader(broker: BrokerHandle) {
 ///     tokio::spawn(async move {
-///         let version = broker.image().cluster_version();
+///         let partitions = broker.image().total_partitions();
 ///         tokio::task::yield_now().await;
-///         version.level
+///         partitions
 ///     });
 /// }
 /// ```
@@ -86,7 +86,7 @@ impl std::error::Error for BrokerError {}
 ///     tokio::spawn(async move {
 ///         let image = broker.image();
 ///         tokio::task::yield_now().await;
-///         image.cluster_version().level
+///         image.total_partitions()
 ///     });
 /// }
 /// ```

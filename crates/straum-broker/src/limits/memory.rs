@@ -104,7 +104,7 @@ impl PoolKind {
 #[derive(Debug)]
 pub struct MemoryPools {
     by_kind: [Arc<Pool>; PoolKind::ALL.len()],
-    /// The history of a connection's producers. A connection that finds no room here is closed.
+    /// The history of a connection's producers. A connection that finds this pool full is closed.
     pub(crate) producers: Arc<Pool>,
     /// The slots for decompression, and for responses that are built from the metadata. The holder
     /// of a slot waits for nothing.
@@ -299,7 +299,7 @@ impl Charge {
         self.permit.as_ref().map_or(self.allowance_bytes, Permit::amount)
     }
 
-    /// Changes the size, unless that would be growth for which there is no room.
+    /// Changes the size, unless that would be growth that the pool cannot hold.
     pub(crate) fn try_resize(&mut self, bytes: usize) -> bool {
         if self.try_move_to_allowance(bytes) {
             return true;

@@ -253,7 +253,7 @@ impl Permit {
         self.amount
     }
 
-    /// Changes the amount, unless that would be growth for which the pool has no room.
+    /// Changes the amount, unless that would be growth for which the pool is full.
     pub(crate) fn try_resize(&mut self, amount: usize) -> bool {
         if amount <= self.amount {
             self.resize(amount);

@@ -60,10 +60,11 @@ fn check_value(resource: Resource<'_>, name: &str, value_bytes: usize, memory: M
     if let Some(budget_mib) = required_budget_mib(value_bytes, limit_bytes) {
         tracing::warn!(
             %resource,
+            config = name,
             value_bytes,
             limit_bytes,
-            "{name} exceeds the largest batch that this broker accepts: raise --memory to \
-             {budget_mib}MiB"
+            required_memory = %format_args!("{budget_mib}MiB"),
+            "a config allows larger batches than this broker accepts; raise --memory"
         );
     }
 }

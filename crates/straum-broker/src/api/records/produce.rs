@@ -251,6 +251,7 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
     let server = Arc::clone(&call.server);
     let scope = Arc::clone(&call.scope);
     let piece = call.piece.clone();
+    let logged_context = (!scope.span.is_disabled()).then(|| call.context.clone());
     Ok(Box::pin(async move {
         let history = &connection.producer_history;
         let mut topics = Vec::new();
@@ -269,8 +270,8 @@ pub(crate) async fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConne
             ));
         }
         history.charge(scope.memory.account())?;
-        if !scope.span.is_disabled() {
-            log_rejections(&topics, &server.broker.image());
+        if let Some(context) = logged_context {
+            log_rejections(&topics, &context.authorizer(&server.broker.image()));
         }
 
         if let Some(piece) = piece {
@@ -439,10 +440,9 @@ fn topic_responses(
 }
 
 /// Logs why the first batches of a request were rejected. No reason quotes a record.
-fn log_rejections(topics: &[TopicProduceResponse], image: &MetadataImage) {
+fn log_rejections(topics: &[TopicProduceResponse], authorizer: &Authorizer<'_>) {
     let partitions = topics.iter().flat_map(|topic| {
-        let name =
-            image.topic_by_id(topic.topic_id).map_or(topic.name.as_str(), |topic| &topic.name);
+        let name = authorizer.topic_name_by_id(topic.topic_id).unwrap_or(topic.name.as_str());
         topic.partition_responses.iter().map(move |partition| (name, partition))
     });
     let rejections = partitions.filter_map(|(topic, partition)| {

@@ -245,7 +245,7 @@ impl ShareResponse {
 }
 
 /// Builds the topics of a response. The lists get no spare capacity, because the request's memory
-/// ([`PARTITION_BYTES`](super::PARTITION_BYTES)) has no room for it.
+/// ([`PARTITION_BYTES`](super::PARTITION_BYTES)) cannot hold it.
 fn group_by_topic<P, T>(
     partitions: BTreeMap<PartitionId, PartitionResponse>,
     to_partition: impl Fn(i32, &PartitionResponse) -> P,
