@@ -108,14 +108,14 @@ impl From<JournalFailure> for Rejection {
 pub enum ReadError {
     /// The file system or object storage returned an error. A retry may succeed.
     Io {
-        /// The file name.
+        /// The file name or object key.
         file: String,
         /// The underlying I/O error.
         error: io::Error,
     },
     /// The data read differs from the data written.
     Corrupt {
-        /// The file name.
+        /// The file name or object key.
         file: String,
         /// The byte position in the file at which corruption was first detected.
         byte: u64,

@@ -25,6 +25,11 @@ pub trait Directory: Debug + Send + Sync + 'static {
     /// # Errors
     /// Returns [`io::ErrorKind::NotFound`] or another file system error.
     fn open(&self, name: &str) -> io::Result<Self::File>;
+
+    /// Returns what errors call the file `name`: the name under which an operator finds the file.
+    fn display_name(&self, name: &str) -> String {
+        name.into()
+    }
 }
 
 /// A directory whose files can be created, written, renamed and deleted.

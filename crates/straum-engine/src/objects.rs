@@ -311,12 +311,26 @@ impl Directory for SegmentObjectDirectory {
     type File = SegmentObject;
 
     fn open(&self, name: &str) -> io::Result<SegmentObject> {
-        let FileKind::Sorted(first_position, generation) = FileKind::from_name(name) else {
-            return Err(io::ErrorKind::NotFound.into());
-        };
-        let location = ObjectLocation::Segment { first_position, generation };
+        let location = location_of_segment_file(name).ok_or(io::ErrorKind::NotFound)?;
         Ok(SegmentObject { object_store: Arc::clone(&self.0), location })
     }
+
+    fn display_name(&self, name: &str) -> String {
+        key_of_segment_file(name)
+    }
+}
+
+/// Returns the location of the object that holds the sorted segment with this file name.
+fn location_of_segment_file(name: &str) -> Option<ObjectLocation> {
+    let FileKind::Sorted(first_position, generation) = FileKind::from_name(name) else {
+        return None;
+    };
+    Some(ObjectLocation::Segment { first_position, generation })
+}
+
+/// Returns the object key of the sorted segment with this file name. Any other name is unchanged.
+fn key_of_segment_file(name: &str) -> String {
+    location_of_segment_file(name).map_or_else(|| name.into(), ObjectLocation::object_key)
 }
 
 impl ReadFile for SegmentObject {
@@ -351,6 +365,10 @@ impl Directory for InMemorySegment {
 
     fn open(&self, _: &str) -> io::Result<Self> {
         Ok(self.clone())
+    }
+
+    fn display_name(&self, name: &str) -> String {
+        key_of_segment_file(name)
     }
 }
 

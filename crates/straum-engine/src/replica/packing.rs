@@ -4,6 +4,7 @@
 //! only the pointers change. Packing also moves live payloads out of mostly dead objects, so that
 //! those can be deleted.
 
+use super::rewriting::segment_key;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -132,7 +133,7 @@ pub(super) fn pack_segment(
         }
     };
     if !is_complete || targets.iter().any(|target| target.crcs.len() > 0) {
-        return Err(ReadError::Corrupt { file: segment.sorted.name(), byte: 0 });
+        return Err(ReadError::Corrupt { file: segment_key(&segment.sorted), byte: 0 });
     }
 
     let sorted = SortedSegment { header: merge.header, trailer };

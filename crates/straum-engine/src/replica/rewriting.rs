@@ -68,7 +68,7 @@ pub struct SegmentRewriteJob {
     segments: Vec<Arc<SortedSegment>>,
     /// The first error from each corrupt object that the job has met.
     corruption: RefCell<Vec<ReadError>>,
-    /// The names of the segments that recent jobs could not rewrite.
+    /// The object keys of the segments that recent jobs could not rewrite.
     unreadable: Arc<Mutex<BTreeSet<String>>>,
 }
 
@@ -196,7 +196,7 @@ impl SegmentRewriteJob {
         let to_candidate = |ListedSegment { sorted, .. }: &ListedSegment| MergeCandidate {
             size_bytes: sorted.size_bytes(),
             copied_bytes: copied_bytes(sorted),
-            is_readable: !unreadable.contains(&sorted.name()),
+            is_readable: !unreadable.contains(&segment_key(sorted)),
         };
         let candidates: Vec<_> = segments.iter().map(to_candidate).collect();
         let is_long = self.list_size.bytes > self.list_size.limit_bytes / LONG_LIST_DIVISOR;
@@ -518,6 +518,10 @@ pub(super) fn segment_location(sorted: &SortedSegment) -> ObjectLocation {
     let first_position = sorted.header.first_position;
     let generation = sorted.trailer.generation;
     ObjectLocation::Segment { first_position, generation }
+}
+
+pub(super) fn segment_key(sorted: &SortedSegment) -> String {
+    segment_location(sorted).object_key()
 }
 
 #[cfg(test)]

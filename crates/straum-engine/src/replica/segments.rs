@@ -215,7 +215,7 @@ pub(crate) struct StampedSegment {
 #[derive(Debug)]
 pub(crate) struct SegmentTracker {
     pub(crate) object_store: Arc<dyn BlockingObjectStore>,
-    /// The names of the segments that recent rewrites could not read.
+    /// The object keys of the segments that recent rewrites could not read.
     pub(crate) unreadable: Arc<Mutex<BTreeSet<String>>>,
     limits: FreezeThresholds,
     pub(crate) list: SegmentList,

@@ -1,5 +1,6 @@
 //! The snapshot from which a replica starts: the newest sorted segment of a cluster journal.
 
+use super::rewriting::segment_key;
 use std::fmt::Debug;
 use std::sync::Arc;
 
@@ -7,7 +8,6 @@ use super::ObjectStorageSettings;
 use super::applied::AppliedState;
 use super::segments::{FREEZES_PER_RETAINED_ENTRIES, FreezeThresholds, SegmentTracker};
 use crate::engine::Engine;
-use crate::files::Directory;
 use crate::files::names::sorted_segment_name;
 use crate::files::open_error::OpenError;
 use crate::identity::JournalId;
@@ -36,21 +36,20 @@ impl Snapshot {
         let mut segments: Vec<_> = segments.into_iter().collect();
         segments.sort_unstable();
         let dir = SegmentObjectDirectory(Arc::clone(&settings.object_store));
-        let (sorted, name) = loop {
+        let sorted = loop {
             let Some((ObjectLocation::Segment { first_position, generation }, size_bytes)) =
                 segments.pop()
             else {
                 return Ok(None);
             };
             let name = sorted_segment_name(first_position, generation);
-            let file = dir.open(&name).map_err(OpenError::io_error_mapper(&name))?;
-            let sorted = SortedSegment::read_from(&file, size_bytes, &name)?;
+            let sorted = SortedSegment::read_listed(&dir, &name, size_bytes)?;
             if sorted.trailer.is_incomplete {
                 return Err(OpenError::Incomplete);
             }
             // A stale listing may have a rewritten segment, and lack the ones after it.
             if sorted.has_snapshot() {
-                break (sorted, name);
+                break sorted;
             }
         };
 
@@ -61,7 +60,8 @@ impl Snapshot {
             FreezeThresholds::from(settings),
         );
         let cold_storage = segments.resume_from(&mut state, sorted);
-        let cold_storage = cold_storage.ok_or(OpenError::Corrupt { file: name, byte: 0 })?;
+        let cold_storage =
+            cold_storage.ok_or_else(|| OpenError::corrupt(&segment_key(&sorted), 0))?;
         let engine = Engine::in_cluster(state, cold_storage);
         let applied = AppliedState::from_snapshot(engine, sorted.end(), segments);
         Ok(Some(Self { identity: sorted.header.journal_id, applied }))

@@ -118,7 +118,7 @@ impl SortedSegment {
     ) -> Result<SegmentReader<F::File>, ReadError> {
         Ok(SegmentReader {
             sorted: *self,
-            file: NamedFile::open(files, self.name())?,
+            file: NamedFile::open(files, &self.name())?,
             retained_wal,
         })
     }
@@ -199,24 +199,45 @@ impl SortedSegment {
         file_bytes: u64,
         name: &str,
     ) -> Result<Self, OpenError> {
-        let corruption_error = |byte| OpenError::Corrupt { file: name.into(), byte };
+        Self::read_and_validate(file, file_bytes, name, name)
+    }
+
+    /// Like [`read`](Self::read), but for a file whose size is known from a listing.
+    pub(crate) fn read_listed(
+        files: &impl Directory,
+        name: &str,
+        file_bytes: u64,
+    ) -> Result<Self, OpenError> {
+        let display_name = files.display_name(name);
+        let file = files.open(name).map_err(OpenError::io_error_mapper(&display_name))?;
+        Self::read_and_validate(&file, file_bytes, name, &display_name)
+    }
+
+    fn read_and_validate(
+        file: &impl ReadFile,
+        file_bytes: u64,
+        name: &str,
+        display_name: &str,
+    ) -> Result<Self, OpenError> {
+        let corruption_error = |byte| OpenError::Corrupt { file: display_name.into(), byte };
+        let io_error = OpenError::io_error_mapper(display_name);
         if file_bytes < (HEADER_BYTES + TRAILER_BYTES) as u64 {
             return Err(corruption_error(file_bytes));
         }
 
         let mut bytes = [0; HEADER_BYTES];
-        file.read_at(0, &mut bytes).map_err(OpenError::io_error_mapper(name))?;
+        file.read_at(0, &mut bytes).map_err(&io_error)?;
         let header = match SortedHeader::decode(&bytes) {
             Ok(header) => header,
             Err(HeaderError::UnsupportedVersion(version)) => {
-                return Err(OpenError::UnsupportedVersion { file: name.into(), version });
+                return Err(OpenError::UnsupportedVersion { file: display_name.into(), version });
             }
             Err(HeaderError::Corrupt) => return Err(corruption_error(0)),
         };
 
         let trailer_pos = file_bytes - TRAILER_BYTES as u64;
         let mut bytes = [0; TRAILER_BYTES];
-        file.read_at(trailer_pos, &mut bytes).map_err(OpenError::io_error_mapper(name))?;
+        file.read_at(trailer_pos, &mut bytes).map_err(&io_error)?;
         let trailer =
             SortedTrailer::decode(&bytes, &header).ok_or_else(|| corruption_error(trailer_pos))?;
         let sorted = Self { header, trailer };
@@ -262,13 +283,16 @@ pub(crate) struct SegmentReader<T> {
 
 #[derive(Debug)]
 pub(super) struct NamedFile<T> {
+    /// The file's [display name](Directory::display_name).
     name: String,
     file: T,
 }
 
 impl<T: ReadFile> NamedFile<T> {
-    pub(super) fn open(files: &impl Directory<File = T>, name: String) -> Result<Self, ReadError> {
-        match files.open(&name) {
+    pub(super) fn open(files: &impl Directory<File = T>, name: &str) -> Result<Self, ReadError> {
+        let file = files.open(name);
+        let name = files.display_name(name);
+        match file {
             Ok(file) => Ok(Self { name, file }),
             Err(error) => Err(ReadError::Io { file: name, error }),
         }

@@ -47,13 +47,15 @@ pub(crate) type RowFallback<'a> = dyn FnMut(usize, u32, ReadError) -> Result<Row
 #[derive(Debug)]
 struct MergeSource<T> {
     sorted: SortedSegment,
+    /// The file's [display name](Directory::display_name).
+    name: String,
     /// `None` if the file is missing.
     reader: Option<SegmentReader<T>>,
 }
 
 impl<T> MergeSource<T> {
     fn reader(&self) -> Result<&SegmentReader<T>, ReadError> {
-        self.reader.as_ref().ok_or_else(|| ReadError::missing(self.sorted.name()))
+        self.reader.as_ref().ok_or_else(|| ReadError::missing(self.name.clone()))
     }
 }
 
@@ -103,7 +105,11 @@ impl<T: ReadFile> SegmentMerge<T> {
     ) -> Result<Self, ReadError> {
         let open = |sorted: &Arc<SortedSegment>| match sorted.open(files) {
             Err(error) if !error.is_deleted() => Err(error),
-            reader => Ok(MergeSource { sorted: **sorted, reader: reader.ok() }),
+            reader => Ok(MergeSource {
+                sorted: **sorted,
+                name: files.display_name(&sorted.name()),
+                reader: reader.ok(),
+            }),
         };
         let sources: Vec<_> = segments.iter().map(open).collect::<Result<_, _>>()?;
         let header = segments.first().map(|sorted| SortedHeader {

@@ -80,7 +80,7 @@ impl<T: ReadFile> RetainedWalSegment<T> {
         suspects: &SegmentsWithReadErrors,
     ) -> Result<Option<Arc<Self>>, ReadError> {
         let Some(name) = sorted.retained_wal_name() else { return Ok(None) };
-        let file = match NamedFile::open(files, name) {
+        let file = match NamedFile::open(files, &name) {
             Err(error) if error.is_deleted() => return Ok(None), // Small payloads stay readable.
             result => result?,
         };

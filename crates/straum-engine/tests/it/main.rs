@@ -15,6 +15,7 @@ mod objects;
 mod producer_state;
 mod random_crashes;
 mod search;
+mod segment_objects;
 mod shares;
 mod threads;
 mod topics;
