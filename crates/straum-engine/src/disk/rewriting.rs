@@ -2,6 +2,10 @@
 //! merges small adjacent segments. A payload is dead if it was truncated or its log was deleted.
 //! The newest sorted segment and its base are never rewritten.
 //!
+//! A rewrite drops a segment's snapshot. The second-newest segment holds the **spare snapshot**,
+//! from which a repair starts if the newest is lost. That segment and its base are therefore
+//! rewritten only for their garbage, and are not merged for being small unless the disk is full.
+//!
 //! A pass first scans all segments to measure their live bytes. Then, for each run of adjacent
 //! segments, it writes a new file, verifies it by reading it back, and swaps it in. All work is
 //! done in slices, and the state is never modified.
@@ -47,8 +51,8 @@ pub(crate) struct SegmentRewriter<T> {
     /// An estimate of the garbage created since the last scan: truncated or deleted payloads, and
     /// the state sections of segments that are no longer the newest.
     dead_bytes: u64,
-    /// Whether the last pass skipped a mostly dead base segment. If so, another scan is due once
-    /// that base is no longer needed.
+    /// Whether the last pass skipped a small or mostly dead base. If so, another scan is due once
+    /// the newest or the spare snapshot no longer needs that base.
     has_skipped_base: bool,
     pass: RewritePass<T>,
     /// What the current pass has found out about each segment that it has scanned. Invariant: it
@@ -173,7 +177,8 @@ impl<T: File> SegmentRewriter<T> {
         newest: &SortedSegment,
         segment_bytes: u32,
     ) {
-        if newest.header.base.is_none() && std::mem::take(&mut self.has_skipped_base) {
+        let may_release_base = newest.header.base.is_none() || segment.header.base.is_none();
+        if may_release_base && std::mem::take(&mut self.has_skipped_base) {
             self.request_pass();
         }
         if segment.payload_section_bytes() <= u64::from(segment_bytes) / 2 {
@@ -395,12 +400,12 @@ impl<T: File> SegmentRewriter<T> {
         RewritePass::Choose { index: run.start }
     }
 
-    /// Returns whether the newest segment's base has so few live bytes that it would be a rewrite
-    /// candidate if it were not a base.
+    /// Returns whether the base of the newest or of the spare snapshot has so few live bytes that
+    /// it would be a rewrite candidate if it were not a base.
     fn has_small_base(&self, segments: &[Arc<SortedSegment>], segment_bytes: u32) -> bool {
-        let Some(newest) = segments.last() else { return false };
+        let snapshots = [segments.last(), spare_snapshot(segments)];
         segments.iter().zip(&self.scanned).any(|(sorted, scanned)| {
-            sorted.is_base_of(newest)
+            snapshots.iter().flatten().any(|snapshot| sorted.is_base_of(snapshot))
                 && scanned.live_bytes
                     <= sorted.payload_section_bytes().max(segment_bytes.into()) / 2
         })
@@ -421,12 +426,18 @@ impl<T: File> SegmentRewriter<T> {
             let scanned = self.scanned.get(index).filter(|scanned| !scanned.is_unreadable)?;
             (!segments[index].is_base_of(newest)).then_some(scanned)
         };
+        let spare = spare_snapshot(segments).filter(|_| !limits.is_disk_full);
+        let is_needed_by_spare = |index: usize| {
+            let sorted = &segments[index];
+            spare.is_some_and(|spare| Arc::ptr_eq(sorted, spare) || sorted.is_base_of(spare))
+        };
         (from..self.scanned.len()).find_map(|start| {
             let first = eligible(start)?;
             let mut sum = first.live_bytes;
             let mut end = start + 1;
             while end - start < MAX_RUN_SEGMENTS
                 && let Some(next) = eligible(end).filter(|next| sum + next.live_bytes <= half)
+                && !is_needed_by_spare(end)
             {
                 sum += next.live_bytes;
                 end += 1;
@@ -439,9 +450,15 @@ impl<T: File> SegmentRewriter<T> {
             }
             let dead_bytes = total_bytes.saturating_sub(first.live_bytes);
             let has_garbage = dead_bytes > 0 && dead_bytes * self.dead_divisor >= total_bytes;
-            (end > start + 1 || has_garbage || first.has_corrupt_rows).then_some(start..end)
+            let is_merge = end > start + 1 && !is_needed_by_spare(start);
+            (is_merge || has_garbage || first.has_corrupt_rows).then_some(start..end)
         })
     }
+}
+
+/// Returns the second-newest segment, unless a rewrite has dropped its snapshot.
+fn spare_snapshot(segments: &[Arc<SortedSegment>]) -> Option<&Arc<SortedSegment>> {
+    segments.iter().nth_back(1).filter(|sorted| sorted.has_snapshot())
 }
 
 /// An in-progress rewrite of a run of sorted segments into one.

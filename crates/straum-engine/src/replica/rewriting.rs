@@ -27,6 +27,10 @@ use crate::sorted::inference::infer_dead_rows;
 use crate::sorted::merging::{LogStart, LogStartLookup, SegmentMerge, SourcePosition};
 use crate::sorted::writer::SegmentWriter;
 
+/// The number of newest segments that are never rewritten, because a rewrite drops the snapshot.
+/// Replicas start from the newest segment. If that one is lost, a repair starts from the other.
+const KEPT_SNAPSHOTS: usize = 2;
+
 /// The number of segments above which merging takes priority over packing.
 const MERGE_PRIORITY_THRESHOLD: usize = 2 * MERGE_FAN_IN;
 
@@ -125,8 +129,8 @@ impl SegmentRewriteJob {
     }
 
     fn rewrite(&self) -> Result<Option<RewrittenSegments>, ReadError> {
-        // The newest segment is never rewritten, because replicas start from it.
-        if self.segments.len() < 2 {
+        let older = &self.segments[..self.rewritable_count()];
+        if older.is_empty() {
             return Ok(None);
         }
         if self.step_over(self.estimate_live_bytes(0))?.is_some_and(|oldest| oldest.live == 0.0) {
@@ -139,7 +143,6 @@ impl SegmentRewriteJob {
         }
         // Check whether a segment is mostly dead. Payloads tend to expire in order, so the segment
         // after the last rewritten segment is the best guess.
-        let older = &self.segments[..self.segments.len() - 1];
         let next =
             older.iter().position(|sorted| Some(sorted.header.first_position) == self.resume_at);
         for index in next.into_iter().chain([self.random_index(older.len())]) {
@@ -152,6 +155,11 @@ impl SegmentRewriteJob {
             }
         }
         Ok(None)
+    }
+
+    /// Returns how many of the oldest segments may be rewritten or dropped.
+    fn rewritable_count(&self) -> usize {
+        self.segments.len().saturating_sub(KEPT_SNAPSHOTS)
     }
 
     /// Turns corruption into `None`. After any error, later jobs leave the segment out for a while.
@@ -191,7 +199,7 @@ impl SegmentRewriteJob {
 
     /// Selects adjacent segments to merge, or one segment to pack.
     fn select_segments(&self) -> Option<Range<usize>> {
-        let segments = &self.list.segments[..self.list.segments.len() - 1];
+        let segments = &self.list.segments[..self.rewritable_count()];
         let unreadable = lock(&self.unreadable);
         let to_candidate = |ListedSegment { sorted, .. }: &ListedSegment| MergeCandidate {
             size_bytes: sorted.size_bytes(),
@@ -260,7 +268,7 @@ impl SegmentRewriteJob {
         range: Range<usize>,
         replacement: Option<ListedSegment>,
     ) -> RewrittenSegments {
-        assert!(range.end < self.list.segments.len(), "replicas start from the newest segment");
+        assert!(range.end <= self.rewritable_count(), "the newest segments keep their snapshots");
         let sources = self.list.segments[range]
             .iter()
             .map(|listed| segment_location(&listed.sorted))

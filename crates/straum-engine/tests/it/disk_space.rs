@@ -134,6 +134,40 @@ fn offset_commits_alone_do_not_fill_disk() {
     assert!(after_bytes < 2 * before_bytes, "{before_bytes} {after_bytes}");
 }
 
+/// Returns the generations of the sorted segments, oldest first. Only generation 0 has a snapshot.
+fn generations(files: &SimulatedFileSystem) -> Vec<u32> {
+    let mut names = files.list_files().unwrap();
+    names.sort_unstable();
+    let stems = names.iter().filter_map(|name| name.strip_suffix(".sorted"));
+    stems.map(|stem| stem.split_once('-').unwrap().1.parse().unwrap()).collect()
+}
+
+#[test]
+fn second_newest_segment_is_rewritten_for_its_garbage_but_not_for_being_small() {
+    let files = SimulatedFileSystem::new(1);
+    let mut engine = open(&files, options(2_048));
+    for _ in 0..5 {
+        append(&mut engine, "k", 2, 1_000);
+        for value in [Some(&[0; 1_700][..]), None] {
+            engine.apply(&Command::SetRegister { name: "filler", value }).unwrap();
+        }
+        engine.sync(common::now(1_000)).unwrap();
+    }
+    let generations_after_pass = |engine: SimulatedEngine| {
+        drop(engine);
+        let mut engine = open(&files, options(2_048)); // Starts a pass.
+        (0..3_000).for_each(|_| _ = engine.sync(common::now(1_000)).unwrap());
+        generations(&files)
+    };
+    let kept = generations_after_pass(engine);
+    assert!(matches!(kept[..], [(1..), 0, 0]), "{kept:?}");
+
+    let mut engine = open(&files, options(2_048));
+    truncate_and_rewrite(&mut engine, "k", 10);
+    let rewritten = generations_after_pass(engine);
+    assert!(matches!(rewritten[..], [.., (1..), 0]), "{rewritten:?}");
+}
+
 /// A segment is rewritten incrementally, and logs may be truncated between two steps.
 #[test]
 fn truncation_during_rewrite_does_not_corrupt_segment() {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use fastrand::Rng;
 use straum_engine::files::simulated::SimulatedFileSystem;
 use straum_engine::files::{Directory, File, FileSystem, ReadFile};
-use straum_engine::{Engine, OpenError, Outcome};
+use straum_engine::{Command, Engine, OpenError, Outcome};
 use straum_test_scale::scaled;
 
 use crate::common::{OwnedCommand, SimulatedEngine, now, open, options, try_open};
@@ -119,6 +119,27 @@ fn base_is_reclaimed_only_after_new_base_is_written() {
     assert!(files.open(BASE).is_err());
     drop(engine);
     assert_retries_are_deduplicated(&files);
+}
+
+#[test]
+fn small_base_is_merged_once_the_second_newest_segment_no_longer_needs_it() {
+    let files = SimulatedFileSystem::new(1);
+    let mut engine = open(&files, options(SEGMENT_BYTES));
+    (0..PRODUCERS).for_each(|id| _ = produce(&mut engine, "a", id, 0));
+    let mut bases = Vec::new();
+    for _ in 0..64 {
+        for value in [Some(&[0; 1_850][..]), None] {
+            engine.apply(&Command::SetRegister { name: "filler", value }).unwrap();
+        }
+        (0..1_000).for_each(|_| _ = engine.sync(now(1_000)).unwrap());
+        produce(&mut engine, "a", 0, 1); // Only the first of these changes the producer.
+        bases.push(newest_segment_base(&files));
+        if bases.contains(&Some(0)) {
+            let is_needed = bases.iter().rev().take(2).any(|base| *base == Some(0));
+            assert_eq!(files.open(BASE).is_ok(), is_needed, "{bases:?}");
+        }
+    }
+    assert!(bases.contains(&Some(0)) && files.open(BASE).is_err(), "{bases:?}");
 }
 
 /// A base pins its segment until a replacement is written, for which a full disk has no space.

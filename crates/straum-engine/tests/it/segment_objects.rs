@@ -164,3 +164,17 @@ fn startup_names_a_damaged_snapshot_by_its_key() {
         assert!(error.to_string().contains(&damaged.object_key()), "{error}");
     }
 }
+
+#[test]
+fn two_newest_segments_are_neither_merged_nor_dropped() {
+    let store = SimulatedStore::default();
+    let mut node = Node::start(&store, 1);
+    node.fill_segments(9);
+    let written = node.listed_segments();
+    node.rewrite(10);
+    assert_eq!(node.listed_segments(), written, "a merge takes eight segments");
+
+    node.propose(Command::DeleteLog { log: "a" });
+    node.rewrite(20);
+    assert_eq!(node.listed_segments(), written[7..]);
+}

@@ -165,7 +165,8 @@ fn deleted_records_and_abandoned_uploads_leave_the_database() {
         let broker = Broker::start(&[&server.url()]).await;
         broker.fill(28).await;
         let size = "SELECT coalesce(sum(length(bytes)), 0) FROM straum.object_parts";
-        server.wait_until(&format!("({size}) > 20e6")).await;
+        // Three segments, of which the two newest stay for their snapshots.
+        server.wait_until(&format!("({size}) > 25e6")).await;
         broker.client().await.delete_topic("bulk").await;
         broker.produce("retained").await;
         let abandon = "INSERT INTO straum.objects (id) VALUES (1);
@@ -173,7 +174,7 @@ fn deleted_records_and_abandoned_uploads_leave_the_database() {
             UPDATE straum.objects SET modified_at = now() - interval '1 hour'";
         server.sql(abandon).await;
         let is_collected = format!(
-            "SELECT ({size}) < 10e6 AND NOT EXISTS (SELECT FROM straum.objects WHERE id = 1)"
+            "SELECT ({size}) < 20e6 AND NOT EXISTS (SELECT FROM straum.objects WHERE id = 1)"
         );
         let collected = poll(async || (server.sql(&is_collected).await == "t").then_some(()));
         within(3 * DEADLINE, "a garbage collection, which runs once a minute", collected).await;
