@@ -26,6 +26,7 @@ use std::cell::{RefCell, RefMut};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -204,7 +205,10 @@ pub struct BrokerOptions {
     pub node_id: Option<i32>,
     /// The memory budget.
     pub memory: MemoryAllotments,
-    /// The supported cluster versions. Only tests change the default, to act as a later release.
+    /// The time within which a cluster uploads each change in a segment. With `None`, only full
+    /// segments are uploaded.
+    pub upload_interval: Option<Duration>,
+    /// The supported cluster versions. Only tests change the default, to act as another release.
     pub cluster_versions: SupportedVersions,
 }
 
@@ -523,6 +527,11 @@ impl Broker {
     /// Returns whether this broker runs the cluster-wide background maintenance.
     pub fn runs_maintenance(&self) -> bool {
         self.coordinator.loaded_shard(Shard::FIRST).is_some()
+    }
+
+    /// Returns [`BrokerOptions::upload_interval`], or `None` if the cluster version is too low.
+    pub fn upload_interval(&self) -> Option<Duration> {
+        self.options.upload_interval.filter(|_| self.image.cluster_version().has_freeze_requests())
     }
 
     /// Returns the broker that coordinates a shard, or `None` if the shard has no live owner.

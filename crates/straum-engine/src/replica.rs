@@ -105,7 +105,7 @@ use request_buffer::RequestBuffer;
 use rewriting::PendingRewrite;
 use runs::{EntryRunBuilder, RUN_ENTRIES};
 use segment_upload::SegmentUpload;
-use segments::CommandVolume;
+use segments::{CommandVolume, FREEZE_REQUEST};
 use store_latency::StoreLatency;
 use uploads::UploadTracker;
 
@@ -227,6 +227,20 @@ impl Replica {
     /// Unix epoch. The clock starts at 0.
     pub fn set_time(&mut self, now_ns: u64, time_ms: u64) {
         self.clock_origin_ms = time_ms.saturating_sub(now_ns / MILLISECOND_NS);
+        if let Some(segments) = self.applied.segment_tracker_mut() {
+            segments.limit_change_time(time_ms);
+        }
+    }
+
+    /// Returns the wall-clock time, in milliseconds since the Unix epoch.
+    fn time_ms(&self, now_ns: u64) -> u64 {
+        self.clock_origin_ms.saturating_add(now_ns / MILLISECOND_NS)
+    }
+
+    /// Names the prefixes of the registers that only describe running processes, as heartbeats do.
+    /// Their changes cause no [`freeze_request`](Self::freeze_request). Call this before any input.
+    pub fn set_transient_registers(&mut self, prefixes: &'static [&'static str]) {
+        self.applied.transient_prefixes = prefixes;
     }
 
     fn new_with_state(
@@ -549,6 +563,15 @@ impl Replica {
     /// that the journal was deleted or replaced.
     pub fn journal_end(&self) -> JournalEnd {
         self.applied.end()
+    }
+
+    /// Returns a write batch that makes all replicas freeze their state into a segment, if a change
+    /// that is in no segment is at least `max_age_ms` old. Returns `None` while a segment is being
+    /// uploaded. Replicas of 0.2.0 would not freeze, so none may be running when this is proposed.
+    pub fn freeze_request(&self, now_ns: u64, max_age_ms: u64) -> Option<WriteBatch> {
+        let cutoff_ms = self.time_ms(now_ns).checked_sub(max_age_ms)?;
+        let is_due = self.applied.segment_tracker()?.needs_freeze(cutoff_ms);
+        is_due.then(|| FREEZE_REQUEST.into())
     }
 
     /// Returns the listed sorted segments.
@@ -1018,7 +1041,7 @@ impl Replica {
         };
         assert!(!groups.is_empty(), "an entry without a commit group cannot be decoded");
 
-        let time_ms = self.clock_origin_ms.saturating_add(now_ns / MILLISECOND_NS);
+        let time_ms = self.time_ms(now_ns);
         let groups = groups.iter().map(|group| &**group);
         let effects = &self.applied.last_entry_effects();
         let predecessor = Predecessor { checksum: self.applied.end().checksum, effects };

@@ -53,7 +53,7 @@ struct WaitingRead {
     since_ms: u64,
 }
 
-/// The heartbeats, evictions and shard moves that were proposed together.
+/// The heartbeats, evictions, shard moves and freeze requests that were proposed together.
 #[derive(Clone, Copy)]
 struct MaintenanceRound {
     last_proposal: RequestToken,
@@ -495,6 +495,8 @@ impl ClusterLoop {
         }
 
         let bootstrap = if self.cluster().is_ready { None } else { self.broker.bootstrap_write() };
+        let upload_interval =
+            self.broker.upload_interval().filter(|_| self.broker.runs_maintenance());
         let Broker { journal: JournalBackend::Cluster(cluster), coordinator, image, .. } =
             &mut self.broker
         else {
@@ -515,6 +517,7 @@ impl ClusterLoop {
                 }
             }
             batches.extend(bootstrap);
+            batches.extend(upload_interval.and_then(|interval| journal.freeze_request(interval)));
 
             let is_due = !batches.is_empty();
             for mut batch in batches {

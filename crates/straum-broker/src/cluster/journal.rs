@@ -29,6 +29,7 @@ use crate::cluster::history::{self, CheckError, JournalError, Lookahead};
 use crate::cluster::peer_connections::{ControlMessage, PeerConnections};
 use crate::limits::pool::{ClientKey, Permit, Pool};
 use crate::metadata::nodes::PeerAddress;
+use crate::metadata::registers::{BROKER_PREFIX, COORDINATOR_PREFIX, PEER_SECRET};
 
 const NANOS_PER_MS: u64 = 1_000_000;
 const NANOS_PER_MINUTE: u64 = 60_000 * NANOS_PER_MS;
@@ -45,6 +46,9 @@ const HALT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The minimum time that a halting broker leaves for the message to reach its peers.
 const HALT_LINGER: Duration = Duration::from_millis(300);
+
+/// This fraction of the upload interval is left for requesting a segment and uploading it.
+const UPLOAD_TIME_DIVISOR: u32 = 5;
 
 /// The limits that depend on the kind of storage.
 struct StorageLimits {
@@ -248,10 +252,11 @@ impl ClusterJournal {
             pacing: PacingSettings { min_wait_ns: 0, max_wait_ns: 0, idle_timeout_ns: 0 },
             objects: Some(objects),
         };
-        let replica = match snapshot {
+        let mut replica = match snapshot {
             Some(snapshot) => Replica::from_snapshot(&settings, snapshot, 0),
             None => Replica::new(&settings, 0),
         };
+        replica.set_transient_registers(&[BROKER_PREFIX, COORDINATOR_PREFIX, PEER_SECRET]);
 
         let (event_sender, event_receiver) = unbounded();
         Ok(Self {
@@ -389,6 +394,13 @@ impl ClusterJournal {
         }
         self.in_flight_count += 1;
         Ok(token)
+    }
+
+    /// Returns the write that starts a segment, if the oldest change would otherwise not be
+    /// uploaded within `upload_interval`.
+    pub(crate) fn freeze_request(&self, upload_interval: Duration) -> Option<WriteBatch> {
+        let max_age = upload_interval.saturating_sub(upload_interval / UPLOAD_TIME_DIVISOR);
+        self.replica.freeze_request(self.now_ns(), max_age.as_millis().try_into().ok()?)
     }
 
     /// Sets a barrier that completes when every entry that exists now is applied. Concurrent

@@ -5,6 +5,11 @@
 //! to the old formats until an operator raises the cluster to the new version. That is accepted
 //! only once every registered broker supports the version. A broker that finds a version outside
 //! its range stops.
+//!
+//! | Version | Since | What it adds |
+//! |---|---|---|
+//! | 1 | 0.2.0 | |
+//! | 2 | 0.3.0 | An entry can request a segment, which bounds the time until an upload |
 
 use straum_engine::{Engine, RegisterVersion};
 
@@ -22,7 +27,7 @@ pub struct SupportedVersions {
 /// The versions of this build.
 impl Default for SupportedVersions {
     fn default() -> Self {
-        Self { min: 1, max: 1 }
+        Self { min: 1, max: 2 }
     }
 }
 
@@ -73,6 +78,11 @@ pub struct ClusterVersion {
 impl ClusterVersion {
     /// The name of the feature whose level it is (KIP-584).
     pub const FEATURE: &str = "straum.version";
+
+    /// Returns whether all brokers freeze their state at an entry that requests it.
+    pub(crate) fn has_freeze_requests(self) -> bool {
+        self.level >= 2
+    }
 
     pub(super) fn load(engine: &Engine) -> Result<Option<Self>, UnreadableRegister> {
         let Some((epoch, value)) = engine.register(CLUSTER_VERSION) else { return Ok(None) };

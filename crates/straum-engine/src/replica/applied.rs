@@ -4,7 +4,9 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use super::format::{CommitGroup, Entry};
-use super::segments::{CommandVolume, FreezeThresholds, SegmentTracker};
+use super::segments::{
+    EntrySummary, FREEZE_REQUEST, FreezeThresholds, SEGMENT_LIST_REGISTER, SegmentTracker,
+};
 use crate::command::write_batch::DecodedWriteBatch;
 use crate::command::{Command, Outcome, PayloadRef};
 use crate::engine::Engine;
@@ -28,6 +30,8 @@ pub(super) struct AppliedState {
     segments: Option<SegmentTracker>,
     /// The changes since the last call to `take_changes`.
     changes: AppliedChanges,
+    /// See [`Replica::set_transient_registers`](super::Replica::set_transient_registers).
+    pub(super) transient_prefixes: &'static [&'static str],
 }
 
 /// What applied entries have changed.
@@ -44,13 +48,6 @@ pub struct AppliedChanges {
     /// The ids of the producers that were initialized or ended a transaction. May contain
     /// duplicates.
     pub producers: Vec<u64>,
-}
-
-/// What applying a commit group has produced.
-struct AppliedCommitGroup {
-    /// The outcome of each command.
-    outcomes: Vec<Outcome>,
-    has_appends: bool,
 }
 
 impl AppliedState {
@@ -140,16 +137,12 @@ impl AppliedState {
         let now = Now { time_ms: entry.time_ms, elapsed_ms: 0 };
         self.engine.state_mut().logs.forget_last_appended();
         self.engine.set_time(now);
-        let mut bytes = CommandVolume::default();
+        let mut summary = EntrySummary::default();
         for group in &entry.groups {
             if self.is_commit_group_settled(group.instance, group.number) {
                 continue;
             }
-            let AppliedCommitGroup { outcomes, has_appends } = self.apply_commit_group(group)?;
-            bytes.all += group.body.len() as u64;
-            if !has_appends {
-                bytes.without_payloads += group.body.len() as u64;
-            }
+            let outcomes = self.apply_commit_group(group, &mut summary)?;
             on_applied(group, &outcomes);
         }
 
@@ -158,7 +151,7 @@ impl AppliedState {
         self.is_end_applied = true;
         let Some(segments) = &mut self.segments else { return Ok(()) };
         self.changes.logs.extend(grown.map(|(log_name, _)| log_name.into()));
-        let changed = segments.handle_applied(self.engine.state_mut(), identity, self.end, bytes);
+        let changed = segments.handle_applied(self.engine.state_mut(), identity, self.end, summary);
         let unreadable = Rejection::Invalid("the segment list is corrupt");
         if let Some(cold_storage) = changed.map_err(|()| unreadable)? {
             self.engine.set_object_storage(cold_storage);
@@ -166,10 +159,12 @@ impl AppliedState {
         Ok(())
     }
 
+    /// Applies a commit group, adds it to `summary`, and returns the outcome of each command.
     fn apply_commit_group(
         &mut self,
         group: &CommitGroup<'_>,
-    ) -> Result<AppliedCommitGroup, Rejection> {
+        summary: &mut EntrySummary,
+    ) -> Result<Vec<Outcome>, Rejection> {
         let mut outcomes = Vec::new();
         let mut objects: Option<RangeInclusive<u64>> = None;
         let mut has_appends = false;
@@ -192,11 +187,31 @@ impl AppliedState {
                 }
                 self.record_changes(command, outcome);
                 has_appends |= command.appended_log().is_some();
+                if conditions_hold {
+                    summary.has_changes |= !self.is_upkeep(command);
+                    summary.requests_freeze |= *command == FREEZE_REQUEST;
+                }
                 outcomes.push(outcome);
             }
         }
         self.engine.state_mut().instances.mark_applied(group.instance, group.number, objects);
-        Ok(AppliedCommitGroup { outcomes, has_appends })
+        summary.bytes.all += group.body.len() as u64;
+        if !has_appends {
+            summary.bytes.without_payloads += group.body.len() as u64;
+        }
+        Ok(outcomes)
+    }
+
+    /// Returns whether a command only keeps the journal running, so that its loss costs nothing.
+    fn is_upkeep(&self, command: &Command<'_>) -> bool {
+        match *command {
+            Command::SetRegister { name, .. } => {
+                name == SEGMENT_LIST_REGISTER
+                    || *command == FREEZE_REQUEST
+                    || self.transient_prefixes.iter().any(|prefix| name.starts_with(prefix))
+            }
+            _ => *command == Command::NO_OP,
+        }
     }
 
     /// Records what a command has changed, apart from the logs that grew.

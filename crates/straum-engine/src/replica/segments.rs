@@ -5,6 +5,8 @@
 //! which is a register. When that update is applied, every replica releases the frozen payloads
 //! from memory. The journal thus defines which segments exist, and it is harmless if two replicas
 //! upload the same one.
+//!
+//! The state is frozen once enough entries have accumulated, or at an entry that requests it.
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -13,7 +15,7 @@ use std::sync::{Arc, Mutex};
 use bytes::{Bytes, BytesMut};
 
 use crate::bytes::{ByteReader, put_varint};
-use crate::command::{MAX_VALUE_BYTES, RegisterVersion};
+use crate::command::{Command, MAX_VALUE_BYTES, RegisterVersion};
 use crate::identity::JournalId;
 use crate::objects::{BlockingObjectStore, DataObjectId, ObjectColdStorage};
 use crate::offset::Position;
@@ -27,6 +29,11 @@ use crate::state::instances::ReplicaInstance;
 
 /// The name of the register that holds the segment list.
 pub(crate) const SEGMENT_LIST_REGISTER: &str = "segments";
+
+/// The command that requests a freeze at the end of its entry, unless a segment is frozen already.
+/// It deletes a register that never exists.
+pub(super) const FREEZE_REQUEST: Command<'_> =
+    Command::SetRegister { name: "segments/freeze", value: None };
 
 /// The highest limit for the segment list, in bytes (896 KiB). The rest of its register is for the
 /// segments that commands other than appends go on creating.
@@ -72,6 +79,15 @@ pub(crate) struct CommandVolume {
     pub(crate) all: u64,
     /// The part in commit groups without any append.
     pub(crate) without_payloads: u64,
+}
+
+/// What the commands of an applied entry mean for freezing.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct EntrySummary {
+    pub(crate) bytes: CommandVolume,
+    /// Whether the entry has more than the upkeep that an idle journal needs.
+    pub(crate) has_changes: bool,
+    pub(crate) requests_freeze: bool,
 }
 
 /// An inclusive range of data objects of one instance.
@@ -232,6 +248,9 @@ pub(crate) struct SegmentTracker {
     first_time_ms: u64,
     /// The size of the commands since `first_position`, in bytes.
     open_bytes: CommandVolume,
+    /// The time of the first entry since `first_position` that [has
+    /// changes](EntrySummary::has_changes), in milliseconds since the Unix epoch.
+    first_change_ms: Option<u64>,
     /// The size of the state items in the newest segment, in bytes.
     state_bytes: u64,
 }
@@ -253,6 +272,7 @@ impl SegmentTracker {
             previous_checksum: 0,
             first_time_ms: 0,
             open_bytes: CommandVolume::default(),
+            first_change_ms: None,
             state_bytes: 0,
         }
     }
@@ -269,8 +289,8 @@ impl SegmentTracker {
         Some(self.cold_storage())
     }
 
-    /// Handles an applied entry with `bytes` of commands, and freezes the state if a threshold is
-    /// reached. Returns the new cold storage if the segment list changed.
+    /// Handles an applied entry, and freezes the state if a threshold is reached or the entry
+    /// requests it. Returns the new cold storage if the segment list changed.
     ///
     /// # Errors
     /// If the segment list is corrupt.
@@ -279,8 +299,11 @@ impl SegmentTracker {
         state: &mut State,
         identity: &JournalId,
         end: JournalEnd,
-        bytes: CommandVolume,
+        EntrySummary { bytes, has_changes, requests_freeze }: EntrySummary,
     ) -> Result<Option<ObjectColdStorage>, ()> {
+        if has_changes {
+            self.first_change_ms.get_or_insert(state.time_ms);
+        }
         if self.open_bytes.all == 0 {
             self.first_time_ms = state.time_ms;
         }
@@ -294,7 +317,7 @@ impl SegmentTracker {
             self.reload_list(state).ok_or(())?;
         }
 
-        if self.frozen.is_none() && self.is_full(state, end) {
+        if self.frozen.is_none() && (requests_freeze || self.is_full(state, end)) {
             let header = SortedHeader {
                 journal_id: *identity,
                 retained_wal_bytes: 0,
@@ -327,6 +350,17 @@ impl SegmentTracker {
                 >= entries.saturating_mul(if is_amortized { 1 } else { MAX_FREEZE_DELAY })
     }
 
+    /// Returns whether a change from `cutoff_ms` or earlier awaits a freeze that can happen now.
+    pub(super) fn needs_freeze(&self, cutoff_ms: u64) -> bool {
+        self.frozen.is_none() && self.first_change_ms.is_some_and(|time_ms| time_ms <= cutoff_ms)
+    }
+
+    /// Dates the first change no later than `now_ms`, so that a writer whose clock is ahead delays
+    /// no freeze.
+    pub(super) fn limit_change_time(&mut self, now_ms: u64) {
+        self.first_change_ms = self.first_change_ms.map(|time_ms| time_ms.min(now_ms));
+    }
+
     /// Reloads the segment list. If it now covers the frozen state, releases the frozen payloads
     /// from memory.
     fn reload_list(&mut self, state: &mut State) -> Option<()> {
@@ -354,6 +388,7 @@ impl SegmentTracker {
         let command_bytes = mem::take(&mut self.open_bytes);
         self.frozen = Some(FrozenSegment { segment, bytes, command_bytes });
         self.first_position = sorted.trailer.end_position;
+        self.first_change_ms = None;
         self.previous_checksum = sorted.trailer.last_checksum;
         self.state_bytes = sorted.trailer.index_pos.saturating_sub(sorted.trailer.state_pos);
     }

@@ -12,7 +12,13 @@ use straum_engine::{Append, Command, JournalId};
 use crate::common::{IDENTITY, read_from};
 use crate::objects::store::{LookupResult, SimulatedStore};
 
+/// Far more than the segment list, whose updates would otherwise fill segments for ever.
 const SEGMENT_BYTES: usize = 20_000;
+
+/// The age at which a change is due for a freeze.
+const MAX_AGE_MS: u64 = 60_000;
+
+const HEARTBEAT: Command<'_> = Command::SetRegister { name: "broker/1", value: Some(b"") };
 
 fn object_settings(store: &SimulatedStore) -> ObjectStorageSettings {
     ObjectStorageSettings {
@@ -44,10 +50,11 @@ impl Node {
             pacing: PacingSettings { min_wait_ns: 0, max_wait_ns: 0, idle_timeout_ns: 0 },
             objects: Some(objects),
         };
-        let replica = match snapshot {
+        let mut replica = match snapshot {
             Some(snapshot) => Replica::from_snapshot(&settings, snapshot, 0),
             None => Replica::new(&settings, 0),
         };
+        replica.set_transient_registers(&["broker/"]);
         let mut node = Self { store: store.clone(), replica, now_ns: 0 };
         node.run_until_idle();
         node
@@ -88,6 +95,26 @@ impl Node {
     fn propose(&mut self, command: Command<'_>) {
         self.replica.propose(self.now_ns, 0, &command.into()).unwrap();
         self.run_until_idle();
+    }
+
+    fn catch_up(&mut self) {
+        self.replica.read_barrier(self.now_ns, 0);
+        self.run_until_idle();
+    }
+
+    fn set_time(&mut self, time_ms: u64) {
+        self.replica.set_time(self.now_ns, time_ms);
+    }
+
+    /// Requests a freeze if one is due at `time_ms`, and returns whether it was.
+    fn freeze_if_due(&mut self, time_ms: u64) -> bool {
+        self.set_time(time_ms);
+        let Some(request) = self.replica.freeze_request(self.now_ns, MAX_AGE_MS) else {
+            return false;
+        };
+        self.replica.propose(self.now_ns, 0, &request).unwrap();
+        self.run_until_idle();
+        true
     }
 
     /// Appends `count` payloads to the log `a`, each of which fills a segment.
@@ -177,4 +204,64 @@ fn two_newest_segments_are_neither_merged_nor_dropped() {
     node.propose(Command::DeleteLog { log: "a" });
     node.rewrite(20);
     assert_eq!(node.listed_segments(), written[7..]);
+}
+
+fn append(payload: &[u8]) -> Command<'_> {
+    Command::Append(Append::new("a", payload))
+}
+
+#[test]
+fn replicas_freeze_at_the_same_request_and_a_restart_does_not_repeat_it() {
+    let store = SimulatedStore::default();
+    let mut nodes = [1, 2].map(|instance| Node::start(&store, instance));
+    // Each segment continues the list only if its replica froze where the other replica did.
+    for (round, writer) in (1..).zip([0, 1, 0]) {
+        let node = &mut nodes[writer];
+        node.catch_up();
+        node.propose(append(b"small"));
+        assert!(node.freeze_if_due(round * 2 * MAX_AGE_MS));
+        assert_eq!(node.listed_segments().len() as u64, round);
+    }
+
+    let [first, mut second] = nodes;
+    second.catch_up();
+    for mut node in [first, second, Node::start(&store, 3)] {
+        node.catch_up();
+        node.propose(HEARTBEAT);
+        assert!(!node.freeze_if_due(100 * MAX_AGE_MS));
+        assert_eq!(read_from(node.replica.engine(), "a", 0, u64::MAX).unwrap().len(), 3);
+    }
+    assert_eq!(store.segments().len(), 3);
+}
+
+#[test]
+fn freeze_is_due_by_the_oldest_change_even_after_a_restart() {
+    let delete_register = Command::SetRegister { name: "user/a", value: None };
+    let delete_offset = Command::DeleteOffset { group: "g", log: "a" };
+    for change in [append(b"small"), delete_register, delete_offset] {
+        let store = SimulatedStore::default();
+        let mut writer = Node::start(&store, 1);
+        writer.fill_segments(1);
+        for time_ms in [MAX_AGE_MS, 2 * MAX_AGE_MS] {
+            writer.set_time(time_ms);
+            writer.propose(change);
+        }
+
+        let mut restarted = Node::start(&store, 2);
+        assert!(!restarted.freeze_if_due(MAX_AGE_MS * 3 / 2), "{change:?}");
+        assert!(restarted.freeze_if_due(MAX_AGE_MS * 5 / 2), "{change:?}");
+        assert_eq!(store.segments().len(), 2);
+    }
+}
+
+#[test]
+fn writer_whose_clock_is_ahead_does_not_delay_a_freeze() {
+    let store = SimulatedStore::default();
+    let mut writer = Node::start(&store, 1);
+    writer.set_time(100 * MAX_AGE_MS);
+    writer.propose(append(b"small"));
+
+    let mut other = Node::start(&store, 2);
+    assert!(!other.freeze_if_due(MAX_AGE_MS));
+    assert!(other.freeze_if_due(2 * MAX_AGE_MS));
 }

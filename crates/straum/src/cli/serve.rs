@@ -21,7 +21,7 @@ use straum_broker::local::LocalBroker;
 use straum_broker::logging::LogFilter;
 use straum_broker::metadata::acls::AclOptions;
 use straum_broker::metadata::batch_limit;
-use straum_broker::metadata::cluster_version::SupportedVersions;
+use straum_broker::metadata::cluster_version::{ClusterVersion, SupportedVersions};
 use straum_broker::metadata::config_defs::CLEANER_ENABLE;
 use straum_broker::metadata::configs::{BrokerConfigs, IgnoredOption, alter_command};
 use straum_broker::metadata::nodes::BrokerAddress;
@@ -414,6 +414,7 @@ fn broker_options(settings: &Settings, listeners: &[BoundListener]) -> BrokerOpt
         enforce_acls: settings.acls,
         node_id: settings.node_id,
         memory: settings.memory(),
+        upload_interval: settings.upload_interval(),
         cluster_versions: SupportedVersions::default(),
     }
 }
@@ -483,6 +484,10 @@ fn log_cluster_summary(broker: &Broker, settings: &Settings) {
         info!(cluster_name, %cluster_id, node_id, "recovered an existing single-broker cluster");
     }
 
+    if settings.upload_interval().is_some() {
+        log_recovery_point(broker);
+    }
+
     let mut super_users = Vec::from_iter(settings.super_users());
     if !super_users.is_empty() {
         super_users.sort_unstable();
@@ -515,6 +520,25 @@ fn log_cluster_summary(broker: &Broker, settings: &Settings) {
             command = alter_command(config, &option_value),
             "ignoring an option that differs from the cluster's value; remove it, or run the \
              command to change the cluster's value"
+        );
+    }
+}
+
+/// Logs how much the loss of the database would cost a cluster that has `--journal`.
+fn log_recovery_point(broker: &Broker) {
+    if let Some(interval) = broker.upload_interval() {
+        info!(
+            recovery_point_seconds = interval.as_secs(),
+            "every change reaches the bucket within the recovery point"
+        );
+    } else {
+        let feature = ClusterVersion::FEATURE;
+        warn!(
+            command = format!(
+                "kafka-features --bootstrap-server HOST:PORT upgrade --feature {feature}=2"
+            ),
+            "at cluster version 1, hours of changes may exist only in the database; run the \
+             command once all brokers are upgraded"
         );
     }
 }

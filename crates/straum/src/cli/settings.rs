@@ -6,6 +6,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
+use std::time::Duration;
 
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
@@ -37,7 +38,7 @@ struct Dependency {
     requires: &'static str,
 }
 
-const DEPENDENCIES: [Dependency; 13] = [
+const DEPENDENCIES: [Dependency; 14] = [
     Dependency { setting: "oauth_issuer", requires: "oauth_keys" },
     Dependency { setting: "oauth_audience", requires: "oauth_keys" },
     Dependency { setting: "sasl_oauthbearer_sub_claim_name", requires: "oauth_keys" },
@@ -47,6 +48,7 @@ const DEPENDENCIES: [Dependency; 13] = [
     Dependency { setting: "tls_key", requires: "tls_certificate" },
     Dependency { setting: "tls_client_ca", requires: "tls_certificate" },
     Dependency { setting: "journal", requires: "store" },
+    Dependency { setting: "upload_interval", requires: "journal" },
     Dependency { setting: "linger", requires: "store" },
     Dependency { setting: "rack", requires: "store" },
     Dependency { setting: "cache_dir", requires: "store" },
@@ -136,6 +138,19 @@ pub struct Settings {
     /// straight to the bucket.
     #[arg(long, value_name = "URL", help_heading = "Storage")]
     journal: Option<String>,
+
+    /// Time within which every change moves from --journal to the bucket, in seconds.
+    ///
+    /// This is the recovery point if the database is lost. A cluster that is written to uploads a
+    /// segment, with a snapshot of its state, at least this often. Give all brokers the same value.
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        default_value_t = 300,
+        value_parser = clap::value_parser!(u64).range(1..=86_400),
+        help_heading = "Storage"
+    )]
+    upload_interval: u64,
 
     /// Time to buffer writes before uploading them to object storage, in milliseconds.
     ///
@@ -408,6 +423,11 @@ impl Settings {
     pub(super) fn linger_ms(&self) -> u64 {
         let is_billed = !self.uses_memory_store() && !self.uses_only_postgres();
         self.linger.unwrap_or(if is_billed { DEFAULT_LINGER_MS } else { 0 })
+    }
+
+    /// Returns `--upload-interval`, or `None` without `--journal`.
+    pub(super) fn upload_interval(&self) -> Option<Duration> {
+        self.journal.is_some().then(|| Duration::from_secs(self.upload_interval))
     }
 
     /// Returns the data directory, or `None` if the broker is clustered.
@@ -848,6 +868,15 @@ mod tests {
         assert_rejected(&["--store", url, "--linger=1"], &[], "no effect");
         assert_rejected(&["--store", url, "--journal", url], &[], "give only its URL");
         assert_rejected(&["--journal", url], &[], "no effect without --store");
+    }
+
+    #[test]
+    fn upload_interval_applies_only_with_a_journal() {
+        let store = "--store=s3://b";
+        let interval = |arguments: &[&str]| parse(arguments, &[]).unwrap().upload_interval();
+        assert_eq!(interval(&[store, "--journal=postgres://a/d"]), Some(Duration::from_mins(5)));
+        assert_eq!(interval(&[store]), None);
+        assert_rejected(&[store, "--upload-interval=9"], &[], "no effect without --journal");
     }
 
     #[test]

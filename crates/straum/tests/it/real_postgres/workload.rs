@@ -4,7 +4,9 @@ use std::fs;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use kafka_protocol::messages::{ProduceResponse, ResponseHeader, TransactionalId};
+use kafka_protocol::messages::{
+    OffsetCommitResponse, ProduceResponse, ResponseHeader, TransactionalId,
+};
 use kafka_protocol::protocol::{Decodable, HeaderVersion};
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -15,7 +17,8 @@ use super::server::Server;
 use super::{DEADLINE, poll, run, wait_for, within};
 use crate::common::{
     ConfigResource, NON_IDEMPOTENT, ProducerIdAndEpoch, batch, encode_frame, end_txn_request,
-    init_producer_id_request, produce_request, str_bytes, transactional_batch,
+    init_producer_id_request, offset_commit_request, produce_request, str_bytes,
+    transactional_batch,
 };
 
 const DISKLESS: &[(&str, &str)] = &[("diskless.enable", "true")];
@@ -81,6 +84,49 @@ fn diskless_records_bypass_the_database_and_their_uploads_delay_no_other_topic()
         assert_eq!(broker.send(&request).await, 0);
         assert_eq!(broker.try_consume("d").await.unwrap(), [(0, "bypassing".into())].into());
         assert!(server.has_entry("journaled").await && !server.has_entry("bypassing").await);
+    });
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn small_changes_reach_the_bucket_and_an_idle_cluster_uploads_nothing() {
+    run(async {
+        let server = Server::primary().await;
+        let bucket = TempDir::new().unwrap();
+        let location =
+            [&*bucket_url(bucket.path()), "--journal", &server.url(), "--upload-interval=1"];
+        let segments =
+            || fs::read_dir(bucket.path().join("segment")).into_iter().flatten().flatten();
+        let is_uploaded = |text: &str| {
+            let mut contents = segments().filter_map(|file| fs::read(file.path()).ok());
+            contents.any(|bytes| String::from_utf8_lossy(&bytes).contains(text))
+        };
+        // Both brokers may upload a segment, under keys that differ after its position.
+        let newest_position = || {
+            let name = segments().map(|file| file.file_name()).max().unwrap();
+            name.to_str().unwrap().split_once('-').unwrap().0.to_owned()
+        };
+        let (first, second) = tokio::join!(Broker::start(&location), Broker::start(&location));
+        first.wait_for_log("recovery_point_seconds=1").await;
+        first.produce("first record").await;
+        second.produce("second record").await;
+        wait_for("the records", async || is_uploaded("second record")).await;
+        assert!(is_uploaded("first record"));
+
+        let mut commit = offset_commit_request("g", 2);
+        commit.topics[0].partitions[0].committed_metadata = Some(str_bytes("my commit"));
+        let is_committed = |response: OffsetCommitResponse| {
+            (response.topics[0].partitions[0].error_code == 0).then_some(())
+        };
+        first.coordinate(GROUP, (&commit, 8), is_committed).await;
+        wait_for("the offset commit", async || is_uploaded("my commit")).await;
+
+        // Two rounds of heartbeats, a restart, and the sweeps of all background tasks at its start.
+        let position = newest_position();
+        drop(second);
+        let _restarted = Broker::start(&location).await;
+        sleep(Duration::from_secs(7)).await;
+        assert_eq!(newest_position(), position);
     });
 }
 

@@ -1,4 +1,5 @@
-//! A rolling upgrade to a later release, which supports one more cluster version.
+//! A rolling upgrade to a later release, which supports one more cluster version, and what
+//! raising the version enables.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,15 +8,17 @@ use kafka_protocol::error::ResponseError::InvalidUpdateVersion;
 use kafka_protocol::messages::MetadataRequest;
 use straum_broker::broker::{Broker, BrokerOptions};
 use straum_broker::metadata::cluster_version::{ClusterVersion, SupportedVersions};
+use straum_engine::replica::JournalProfile;
 
+use super::database::SimulatedDatabase;
 use super::load::Load;
 use super::member::{PARTITIONS, RebalanceProtocol};
 use super::{GROUPS, Simulation, broker_options};
 use crate::common::{api_versions_request, update_feature_request};
 
 const PORTS: [u16; 3] = [1, 2, 3];
-const OLD: u16 = 1;
-const NEW: u16 = 2;
+const OLD: u16 = 2;
+const NEW: u16 = 3;
 
 fn start(simulation: &mut Simulation, port: u16, max: u16) {
     let cluster_versions = SupportedVersions { min: OLD, max };
@@ -76,7 +79,7 @@ fn cluster_is_upgraded_broker_by_broker_under_load() {
         restart(simulation, load, 3, OLD);
         let id = simulation.read_broker_state(3, Broker::node_id);
         let error = set_version(simulation, 1, NEW).unwrap();
-        assert!(error.ends_with(&format!("broker {id} supports at most version 1")), "{error}");
+        assert!(error.ends_with(&format!("broker {id} supports at most version {OLD}")), "{error}");
         restart(simulation, load, 3, NEW);
         let request = update_feature_request(ClusterVersion::FEATURE, NEW.cast_signed());
         let response = simulation.call(1, request.with_validate_only(true), 2).unwrap();
@@ -112,4 +115,48 @@ fn old_broker_that_misses_the_upgrade_stops() {
         assert!(exits.values().all(|error| error.to_string().ends_with("upgrade this broker")));
         assert_eq!(version(simulation, 1), NEW);
     });
+}
+
+#[test]
+fn changes_are_uploaded_within_the_interval_only_from_version_2() {
+    const INTERVAL: Duration = Duration::from_secs(10);
+    let start = |simulation: &mut Simulation, port, max| {
+        let cluster_versions = SupportedVersions { min: 1, max };
+        let upload_interval = Some(INTERVAL);
+        let options = BrokerOptions { upload_interval, cluster_versions, ..broker_options() };
+        simulation.start_broker_with(port, &[port], options);
+        simulation.advance_until(Simulation::agrees_on_coordinators);
+    };
+    // Each new segment rewrites the list.
+    let segment_list = |simulation: &mut Simulation, port| {
+        simulation.read_broker_state(port, |broker| {
+            broker.engine().register("segments").map(|(version, _)| version)
+        })
+    };
+    let database = SimulatedDatabase::new(JournalProfile::DatabaseAndBucket);
+    let simulation = &mut Simulation::with_database(0, Some(database));
+    start(simulation, 1, 1);
+    start(simulation, 2, 2);
+    simulation.stop(1);
+    simulation.advance(2 * INTERVAL);
+    assert_eq!(segment_list(simulation, 2), None);
+
+    assert_eq!(set_version(simulation, 2, 2), None);
+    simulation.advance(INTERVAL);
+    let uploaded = segment_list(simulation, 2);
+    assert!(uploaded.is_some());
+    start(simulation, 3, 2);
+    simulation.advance(2 * INTERVAL);
+    assert_eq!(segment_list(simulation, 3), uploaded, "heartbeats and shard moves do not count");
+
+    // The next owner of the maintenance keeps the deadline.
+    let mut client = simulation.client(2);
+    simulation.wait_for(async move { client.create_topic("t", 1, &[]).await });
+    simulation.advance(INTERVAL / 2);
+    assert_eq!(segment_list(simulation, 3), uploaded);
+    let is_second_owner = simulation.read_broker_state(2, Broker::runs_maintenance);
+    let (owner, other) = if is_second_owner { (2, 3) } else { (3, 2) };
+    simulation.stop(owner);
+    simulation.advance(INTERVAL / 2);
+    assert_ne!(segment_list(simulation, other), uploaded);
 }
