@@ -138,6 +138,20 @@ impl Producer {
         } else {
             self.sticky.choose(content.len(), self.partitions.len())
         };
+        self.enqueue(index, content);
+    }
+
+    /// Buffers a record for a given partition. Returns `false` if the producer has no such partition.
+    pub fn push_to(
+        &mut self,
+        partition: i32,
+        NewRecord { key, value, headers }: NewRecord<'_>,
+    ) -> bool {
+        let index = self.partitions.iter().position(|candidate| candidate.partition == partition);
+        index.map(|index| self.enqueue(index, encode_content(key, value, headers))).is_some()
+    }
+
+    fn enqueue(&mut self, index: usize, content: Vec<u8>) {
         let partition = &self.partitions[index];
         match self.queues.get_mut(partition) {
             Some(queue) => queue.records.push_back(content),

@@ -8,6 +8,7 @@ mod client_options;
 mod config_options;
 mod doctor;
 mod error;
+mod json_record;
 mod jwks;
 mod listeners;
 mod logging;

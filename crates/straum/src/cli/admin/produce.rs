@@ -1,6 +1,7 @@
 //! `straum topic produce`: produces a record for each line of stdin.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
+use straum_protocol::record_content::RecordHeader;
 
 use clap::builder::NonEmptyStringValueParser;
 use serde_json::json;
@@ -9,6 +10,7 @@ use straum_client::producer::{NewRecord, Producer};
 
 use super::output::{Output, count, is_interactive};
 use super::{AdminError, Result, values};
+use crate::cli::json_record::JsonRecord;
 
 /// The amount of input that is produced at a time if it is available at once, in bytes.
 const CHUNK_BYTES: usize = 1024 * 1024;
@@ -41,6 +43,12 @@ pub struct ProduceArgs {
     /// Send empty values as null, which deletes their keys from a compacted topic.
     #[arg(long)]
     tombstones: bool,
+
+    /// Read each line as a JSON object with a key, a value, headers and a partition, as `straum
+    /// topic consume --json --raw` and `straum storage dump --records` print it. The records get
+    /// new timestamps.
+    #[arg(long, conflicts_with_all = ["key", "key_separator", "header", "tombstones"])]
+    json_input: bool,
 }
 
 impl ProduceArgs {
@@ -88,26 +96,51 @@ impl ProduceArgs {
             if input.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line)? == 0 {
                 break;
             }
-            match self.parse_line(&line) {
-                Ok(record) => producer.push(NewRecord { headers: &headers, ..record }),
-                Err(problem) => {
-                    producer.flush().await?;
-                    return Err(AdminError::Failed(format!("line {number} {problem}")));
-                }
+            if let Err(problem) = self.push_line(&line, &headers, producer) {
+                producer.flush().await?;
+                return Err(AdminError::Failed(format!("line {number} {problem}")));
             }
         }
         Ok(())
     }
 
-    /// Returns the record in a line, without headers, or what is wrong with the line.
-    fn parse_line<'a>(
+    /// Buffers the record in a line, or returns what is wrong with the line.
+    fn push_line(
+        &self,
+        line: &[u8],
+        headers: &[RecordHeader<'_>],
+        producer: &mut Producer,
+    ) -> std::result::Result<(), String> {
+        if line.len() as u64 == MAX_LINE_BYTES {
+            return Err("is longer than 100 MiB".into());
+        }
+        let line = line.strip_suffix(b"\r\n").or(line.strip_suffix(b"\n")).unwrap_or(line);
+        if !self.json_input {
+            producer.push(NewRecord { headers, ..self.parse_text(line)? });
+            return Ok(());
+        }
+
+        let parsed = JsonRecord::parse(line)?;
+        let headers =
+            parsed.headers.iter().map(|header| (&header.key[..], header.value.as_deref()));
+        let headers = &headers.collect::<Vec<_>>();
+        let record =
+            NewRecord { key: parsed.key.as_deref(), value: parsed.value.as_deref(), headers };
+        match parsed.partition.filter(|_| self.partition.is_none()) {
+            None => producer.push(record),
+            Some(partition) if producer.push_to(partition, record) => {}
+            Some(partition) => {
+                return Err(format!("names partition {partition}, which does not exist"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the record in a line of text, without headers, or what is wrong with the line.
+    fn parse_text<'a>(
         &'a self,
         line: &'a [u8],
     ) -> std::result::Result<NewRecord<'a>, &'static str> {
-        if line.len() as u64 == MAX_LINE_BYTES {
-            return Err("is longer than 100 MiB");
-        }
-        let line = line.strip_suffix(b"\r\n").or(line.strip_suffix(b"\n")).unwrap_or(line);
         let (key, value) = match self.key_separator.as_deref().map(str::as_bytes) {
             Some(separator) => {
                 let position = line.windows(separator.len()).position(|window| window == separator);

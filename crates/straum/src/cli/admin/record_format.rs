@@ -10,6 +10,7 @@ use straum_client::consumer::Record;
 use straum_decode::{SchemaRegistry, readable_text, schema_id};
 
 use super::output::{Output, escape};
+use crate::cli::json_record::{write_json_bytes, write_json_headers};
 
 const NO_REGISTRY_WARNING: &str = "some records seem to have a schema id, and only their readable \
     text is shown; pass --schema-registry to decode them, or --raw for their bytes";
@@ -24,14 +25,6 @@ pub(super) struct RecordFormat {
     /// Whether control characters are escaped.
     pub(super) is_terminal: bool,
     pub(super) registry: Option<SchemaRegistry>,
-}
-
-/// Writes bytes as a JSON string if they are UTF-8, and otherwise in Base64.
-fn write_json_bytes(out: &mut impl Write, bytes: Option<&[u8]>) -> io::Result<()> {
-    match bytes.map(|bytes| str::from_utf8(bytes).map_err(|_| bytes)).transpose() {
-        Ok(text) => Ok(serde_json::to_writer(out, &text)?),
-        Err(bytes) => write!(out, r#"{{"base64":"{}"}}"#, STANDARD.encode(bytes)),
-    }
 }
 
 impl RecordFormat {
@@ -79,15 +72,9 @@ impl RecordFormat {
         self.write_json_field(out, output, content.key)?;
         write!(out, r#","value":"#)?;
         self.write_json_field(out, output, content.value)?;
-        write!(out, r#","headers":["#)?;
-        for (index, (key, value)) in content.headers.enumerate() {
-            write!(out, r#"{}{{"key":"#, if index == 0 { "" } else { "," })?;
-            write_json_bytes(out, Some(key))?;
-            write!(out, r#","value":"#)?;
-            write_json_bytes(out, value)?;
-            write!(out, "}}")?;
-        }
-        write!(out, "]}}")
+        write!(out, r#","headers":"#)?;
+        write_json_headers(out, content.headers)?;
+        write!(out, "}}")
     }
 
     fn write_json_field(
