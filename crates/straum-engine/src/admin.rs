@@ -1,18 +1,26 @@
 //! Verifies, repairs, copies and dumps a stored journal, in a directory or in a bucket.
 //!
-//! Unlike recovery, which stops at the first problem, everything here starts from a `View`: the
-//! most that can be read. A view is a sequence of parts (sorted segments, then the replayed
-//! entries) and the state at their end. Opening one takes no lock and writes nothing, so brokers
-//! may be running.
+//! Everything here starts from a `View`: the state at the **last intact point** of the journal, and
+//! the segments that hold its payloads. That point is as far as an unbroken chain of entries leads
+//! from the newest intact snapshot. No entry beyond it is ever applied. Opening a view takes no
+//! lock and writes nothing, so brokers may be running.
 //!
 //! - [`verify`] walks all payloads of a view, and finds the offsets that have none.
-//! - [`Assessment::repair`] rewrites the affected segments with placeholders for those offsets.
+//! - [`Assessment::repair`] makes the view the new journal, with placeholders for those offsets.
 //! - [`copy()`] appends the payloads that another storage lacks to that storage, as new segments.
+//! - [`dump()`] describes a storage, and [`dump_lost`] what lies beyond its last intact point.
 
+mod aborts;
+mod catalog;
 mod copy;
+mod divergence;
 mod dump;
 mod entries;
+mod findings;
+mod later;
+mod lost;
 mod output;
+mod quarantine;
 mod repair;
 mod replay;
 mod storage;
@@ -25,21 +33,23 @@ use std::ops::Range;
 use std::{fmt, io};
 
 use crate::command::partition_log::owning_partition;
-use crate::command::{ABORTED_INDEX_SUFFIX, COMPACTED_PREFIX, TOPIC_PREFIX};
+use crate::command::{ABORTED_INDEX_SUFFIX, COMPACTED_PREFIX, Command, TOPIC_PREFIX};
 use crate::errors::ReadError;
 use crate::files::open_error::OpenError;
 use crate::offset::{Offset, Position};
 use crate::state::State;
 
 pub use copy::{CopyReport, ORIGIN_REGISTER, copy};
-pub use dump::{DumpItem, dump};
+pub use dump::{CommandSummary, DumpItem, dump};
+pub use lost::{LostItem, LostPayload, dump_lost};
+pub use quarantine::Quarantine;
 pub use storage::{Bucket, Storage, StoredEntry};
 pub use verify::{Assessment, verify};
 
 /// A callback that receives the payload bytes processed so far, and an estimate of the total.
 pub type Progress<'a> = &'a (dyn Fn(u64, u64) + Sync);
 
-/// What a repair has to know about payloads and topics, which are opaque to the engine.
+/// What a repair has to know about payloads, which are opaque to the engine.
 #[derive(Clone, Debug)]
 pub struct RecordFormat {
     /// A payload that readers skip, however many offsets it occupies.
@@ -48,11 +58,13 @@ pub struct RecordFormat {
     pub abort_marker: fn(u64) -> Vec<u8>,
     /// Returns the producer id and the role of a payload, or `None` if it is not transactional.
     pub transaction_role: fn(&[u8]) -> Option<(u64, TransactionRole)>,
-    /// The metadata of a topic that is recreated because only its definition was lost.
-    pub topic_metadata: Vec<u8>,
-    /// Returns whether a register belongs to a client's session. Such registers depend on each
-    /// other, so a repair deletes all of them if it may have lost a change to any.
-    pub is_session_register: fn(&str) -> bool,
+}
+
+impl RecordFormat {
+    /// Returns the payload that stands in for lost payloads of a log.
+    fn placeholder_for(&self, log: &str) -> &[u8] {
+        if log.ends_with(ABORTED_INDEX_SUFFIX) { &[] } else { &self.placeholder }
+    }
 }
 
 /// The role of a payload in a transaction.
@@ -71,30 +83,41 @@ pub enum TransactionRole {
 pub struct Report {
     /// The corrupt and missing files. If there are none, all other findings are empty too.
     pub damage: Vec<Damage>,
-    /// The offsets whose payloads cannot be recovered, ordered by log.
-    pub losses: Vec<(LogName, Range<Offset>)>,
-    /// The journal entries that are lost, or the first that could not be replayed. Any changes that
-    /// they made to registers, committed offsets and transactions may be lost.
-    pub lost_entries: Vec<Range<Position>>,
-    /// Whether lost entries may have appended payloads of which no evidence survives. A repair
-    /// cannot reserve their offsets.
-    pub has_unknown_losses: bool,
-    /// Whether the journal may have had two histories, of which a repair keeps one. Where they
-    /// diverged is unknown, so `losses` lacks the offsets that both have assigned.
-    pub may_have_forked: bool,
-    /// Whether a lost entry may have compacted a log, whose records before its start offset are then
-    /// lost. What survives does not tell that from a truncation.
-    pub may_lack_compacted_records: bool,
-    /// The offsets that a repair replaces with the output of a compaction, because that has lost
-    /// less. A lost entry may have done the same, or else the compaction had been abandoned.
-    pub compactions: Vec<(LogName, Range<Offset>)>,
-    /// The topics that a repair truncates, compacts or deletes as a surviving entry says, although
-    /// the brokers may have rejected that because of a lost one.
-    pub doubtful_deletions: Vec<String>,
-    /// The names under which a repair recreates topics whose definition was lost.
-    pub recovered_topics: Vec<String>,
+    /// The offsets whose payloads are lost, ordered by log and by offset. They include the offsets
+    /// that are known to have been assigned after the last intact point.
+    pub losses: Vec<Loss>,
+    /// The point that a repair returns to, if that is not the end of the journal.
+    pub rollback: Option<Rollback>,
     /// The size of the retained payloads, in bytes.
     pub size_bytes: u64,
+}
+
+/// Offsets of one log whose payloads are lost.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Loss {
+    /// The log.
+    pub log: LogName,
+    /// The offsets. Never empty.
+    pub offsets: Range<Offset>,
+}
+
+/// The last intact point of a journal that had continued beyond it, or may have.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rollback {
+    /// The position of the first entry that is given up. At 0, nothing remains.
+    pub position: Position,
+    /// The time of the last entry that remains, in Unix milliseconds, or 0 if none does.
+    pub time_ms: u64,
+    /// Whether the storage shows every offset that was assigned after the point. Otherwise any log
+    /// may have lost more than [`Report::losses`] lists, and such offsets are assigned again.
+    pub is_extent_known: bool,
+    /// The next offset of every partition at the point, which is the first that it can have lost.
+    pub log_ends: Vec<(LogName, Offset)>,
+    /// Whether the journal may have had two histories, of which a repair keeps one. Both may have
+    /// assigned offsets before the point.
+    pub may_have_forked: bool,
+    /// The transactional ids whose transaction is open at the point, however it has ended since.
+    pub open_transactions: Vec<String>,
 }
 
 /// A file or object that is corrupt or missing.
@@ -121,8 +144,8 @@ impl fmt::Display for Damage {
 /// A log, named as its users know it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogName {
-    /// The topic's name, or its id in hexadecimal if it was deleted. For a log without a topic,
-    /// this is the log name.
+    /// The topic's name, or its id in hexadecimal if the name is unknown. For a log without a
+    /// topic, this is the log name.
     pub topic: String,
     /// The partition, or `None` for a log without a topic.
     pub partition: Option<u32>,
@@ -138,13 +161,30 @@ impl fmt::Display for LogName {
     }
 }
 
-/// The names of a state's topics, by id.
-struct TopicNames<'a>(HashMap<u128, &'a str>);
+/// The names of topics, by id.
+#[derive(Clone, Debug, Default)]
+struct TopicNames(HashMap<u128, String>);
 
-impl<'a> TopicNames<'a> {
-    fn new(state: &'a State) -> Self {
-        let topics = state.topics().map(|(name, topic)| (topic.id, &name[TOPIC_PREFIX.len()..]));
-        Self(topics.collect())
+impl TopicNames {
+    fn new(state: &State) -> Self {
+        let mut names = Self::default();
+        names.add_topics_of(state);
+        names
+    }
+
+    fn add_topics_of(&mut self, state: &State) {
+        state.topics().for_each(|(register, topic)| self.add(register, topic.id));
+    }
+
+    /// Adds the topic that a command defines, if any.
+    fn add_topic_of(&mut self, command: &Command<'_>) {
+        if let Command::PutTopic { register, id, .. } = *command {
+            self.add(register, id);
+        }
+    }
+
+    fn add(&mut self, register: &str, id: u128) {
+        self.0.insert(id, register.strip_prefix(TOPIC_PREFIX).unwrap_or(register).into());
     }
 
     fn name_log(&self, log: &str) -> LogName {
@@ -156,9 +196,14 @@ impl<'a> TopicNames<'a> {
             _ if log.contains(COMPACTED_PREFIX) => Some("compacted"),
             _ => None,
         };
-        let topic = self.0.get(&id).map_or_else(|| format!("{id:032x}"), |name| (*name).into());
+        let topic = self.0.get(&id).cloned().unwrap_or_else(|| format!("{id:032x}"));
         LogName { topic, partition: Some(partition), hidden }
     }
+}
+
+/// Returns whether a log is a compacted prefix or an index of aborted transactions.
+fn is_hidden(log: &str) -> bool {
+    log.ends_with(ABORTED_INDEX_SUFFIX) || log.contains(COMPACTED_PREFIX)
 }
 
 /// The reason why an operation failed. It can be run again, and has lost nothing.
@@ -173,7 +218,7 @@ pub enum AdminError {
     CorruptDestination(Damage),
     /// The destination holds something other than an unmodified copy of the source.
     ForeignDestination,
-    /// The source has lost or replaced payloads that an earlier run copied.
+    /// The source's history does not continue the history that an earlier run copied.
     DivergedSource,
     /// Another process is writing to the storage.
     InUse,
@@ -181,6 +226,8 @@ pub enum AdminError {
     Unstable,
     /// A bucket's segment list would exceed its size limit.
     TooManySegments,
+    /// The storage has no such quarantine.
+    NoQuarantine(Quarantine),
 }
 
 impl fmt::Display for AdminError {
@@ -201,6 +248,7 @@ impl fmt::Display for AdminError {
                 f.write_str("records have become unreadable since they were verified")
             }
             Self::TooManySegments => f.write_str("there are too many segments for one bucket"),
+            Self::NoQuarantine(quarantine) => write!(f, "{quarantine} is empty or does not exist"),
         }
     }
 }

@@ -292,15 +292,34 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// Returns the log that the command appends a payload to if it succeeds.
-    pub(crate) fn appended_log(&self) -> Option<&'a str> {
+    /// Returns the payload that the command carries, and appends if it succeeds. For a payload in a
+    /// data object, that is its pointer.
+    pub(crate) fn as_append(&self) -> Option<Append<'a>> {
         match *self {
-            Self::Append(append) | Self::AppendRef(PayloadRef { append, .. }) => Some(append.log),
+            Self::Append(append) | Self::AppendRef(PayloadRef { append, .. }) => Some(append),
             Self::Share(ShareCommand {
-                action: ShareAction::Archive { dead_letters, .. }, ..
-            }) => dead_letters.map(|letters| letters.log),
+                action: ShareAction::Archive { dead_letters: Some(letters), .. },
+                ..
+            }) => {
+                Some(Append { count: letters.count, ..Append::new(letters.log, letters.payload) })
+            }
             _ => None,
         }
+    }
+
+    /// Returns whether the command may append a control record to logs that it does not name.
+    pub(crate) fn may_append_control_records(&self) -> bool {
+        matches!(self, Self::EndTransaction(_))
+    }
+
+    /// Returns the log that the command appends a payload to if it succeeds.
+    pub(crate) fn appended_log(&self) -> Option<&'a str> {
+        self.as_append().map(|append| append.log)
+    }
+
+    /// Returns the size of the command's payload in bytes, if that payload is in a data object.
+    pub(crate) fn payload_size_in_object(&self) -> Option<u32> {
+        if let Self::AppendRef(reference) = self { Some(reference.size_bytes) } else { None }
     }
 
     /// Returns the log in which a share group may have more to acquire if the command succeeds.

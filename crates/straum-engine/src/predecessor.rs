@@ -5,9 +5,10 @@
 //! effects     = last-version  (name-crc (4)  next-offset  append-checksum)*
 //! ```
 //!
-//! Numbers without a width are varints. Offsets are assigned when an entry is applied, so losing an
-//! entry would shift the offsets of all later ones. The effects let a repair restore those offsets,
-//! and tell which ones the lost entry had assigned. Nothing else reads them.
+//! Numbers without a width are varints. Offsets are assigned when an entry is applied, so an entry
+//! does not show them. Its successor does, and a repair reads the effects so that the offsets of
+//! the entries that it gives up are not assigned again. Only the `straum storage` of version 0.2.0
+//! reads the last version and the append checksums.
 
 use crate::bytes::{ByteReader, put_bytes, put_varint};
 use crate::offset::{Offset, Position};
@@ -54,8 +55,7 @@ pub(crate) struct EntryEffects {
     pub(crate) log_ends: Vec<LogEnd>,
 }
 
-/// The end of a log after an entry. If a replay of the entry arrives at an equal `LogEnd`, the
-/// replay has put the same payloads at the same offsets.
+/// The end of a log after an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LogEnd {
     /// See [`log_name_crc`].

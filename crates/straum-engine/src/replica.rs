@@ -50,7 +50,7 @@ mod profile;
 mod proposal;
 mod read_barriers;
 mod request_buffer;
-mod rewriting;
+pub(crate) mod rewriting;
 mod runs;
 mod segment_upload;
 pub(crate) mod segments;

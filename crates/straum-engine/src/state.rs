@@ -374,26 +374,14 @@ impl State {
     /// Freezes the state so that it can be written out incrementally. Returns the size of the
     /// frozen large payloads, which are also in a WAL segment.
     pub(crate) fn freeze(&mut self) -> u64 {
-        self.take_snapshots();
-        self.instances.freeze();
-        self.logs.freeze()
-    }
-
-    /// Applies a command that appends nothing to a frozen state, as if it had preceded the freeze.
-    /// Nothing may have been written out yet.
-    pub(crate) fn amend_frozen(&mut self, command: &Command<'_>) {
-        self.release_all_snapshots();
-        self.apply(command, PayloadLocation::Memory);
-        self.take_snapshots();
-    }
-
-    fn take_snapshots(&mut self) {
         self.committed_offsets.take_snapshot();
         self.registers.take_snapshot();
         self.producers.take_snapshot();
         self.compacted_prefixes.take_snapshot();
         self.transactions.take_snapshot();
         self.shares.take_snapshot();
+        self.instances.freeze();
+        self.logs.freeze()
     }
 
     /// Estimates the size of a sorted segment, excluding payloads, if its items have typical sizes.

@@ -28,3 +28,10 @@ pub(crate) fn random_journal_id() -> io::Result<JournalId> {
     platform::fill_random(&mut bytes)?;
     Ok(JournalId::new(bytes))
 }
+
+/// Generates a random number.
+pub(crate) fn random_u64() -> io::Result<u64> {
+    let mut bytes = [0; size_of::<u64>()];
+    platform::fill_random(&mut bytes)?;
+    Ok(u64::from_le_bytes(bytes))
+}

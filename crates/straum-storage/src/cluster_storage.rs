@@ -344,6 +344,55 @@ impl ClusterStorage {
     }
 }
 
+/// An unused schema that takes the place of a bucket's lost database.
+#[derive(Debug)]
+pub(crate) struct ReplacementDatabase {
+    database: Arc<Database>,
+    pub(crate) objects: Arc<Store>,
+    bucket_url: String,
+}
+
+impl ReplacementDatabase {
+    /// Returns `None` if the schema holds a cluster. One that an interrupted
+    /// [`claim_bucket`](Self::claim_bucket) has left does not count. Changes nothing.
+    pub(crate) async fn open(
+        config: &PostgresConfig,
+        bucket_url: &str,
+        metrics: &StorageMetrics,
+    ) -> Result<Option<Self>, StorageOpenError> {
+        let database = Database::new(config, metrics)?;
+        if database.read_cluster().await?.is_some_and(|row| !is_unused_for(&row, bucket_url)) {
+            return Ok(None);
+        }
+        let store = open_bucket(bucket_url, IfEmpty::Fail, metrics).await?;
+        let objects = Arc::new(Store { uses_conditional_puts: false, ..store });
+        Ok(Some(Self { database, objects, bucket_url: bucket_url.into() }))
+    }
+
+    /// Creates an empty journal, and binds the bucket to it. The journal has a new id, so if the
+    /// lost database returns, no broker starts on it, and none deletes anything from the bucket.
+    pub(crate) async fn claim_bucket(&self) -> Result<Arc<dyn JournalStore>, StorageOpenError> {
+        let row = self.database.create_cluster(Some(&self.bucket_url)).await?;
+        if !is_unused_for(&row, &self.bucket_url) {
+            return Err(row
+                .bucket
+                .map_or(LocationError::NoBucket, LocationError::OtherBucket)
+                .into());
+        }
+        let marker = self.objects.key_for_name(JOURNAL_MARKER);
+        self.objects.put_object(&marker, row.id.clone().into(), PutMode::Overwrite).await?;
+        Ok(Arc::new(PostgresJournal::new(&self.database, &row)))
+    }
+}
+
+fn is_unused_for(row: &ClusterRow, bucket_url: &str) -> bool {
+    !row.has_entries && row.bucket.as_deref().is_some_and(|url| is_same_url(url, bucket_url))
+}
+
+fn is_same_url(first: &str, second: &str) -> bool {
+    first.trim_end_matches('/') == second.trim_end_matches('/')
+}
+
 async fn open_bucket(
     url: &str,
     if_empty: IfEmpty,
@@ -388,7 +437,7 @@ async fn bind_bucket(
 
     match row.bucket.clone() {
         None => Err(LocationError::NoBucket.into()),
-        Some(bucket) if bucket.trim_end_matches('/') != url.trim_end_matches('/') => {
+        Some(bucket) if !is_same_url(&bucket, url) => {
             Err(LocationError::OtherBucket(bucket).into())
         }
         Some(_) if is_used => Err(LocationError::MissingMarker(row.id).into()),

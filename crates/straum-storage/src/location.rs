@@ -38,7 +38,10 @@ pub enum LocationError {
     )]
     ClusterObjects,
     /// The bucket's journal is in a database, and none was given.
-    #[error("this cluster's journal is in PostgreSQL; name that database with --journal")]
+    #[error(
+        "this cluster's journal is in PostgreSQL; name that database with --journal. If it is lost \
+         for good, run `straum storage repair` with the URL of an empty one"
+    )]
     JournalRequired,
     /// The bucket has its own journal, and a database was given.
     #[error(
@@ -49,7 +52,8 @@ pub enum LocationError {
     /// The database holds no journal, or that of another bucket.
     #[error(
         "the bucket belongs to the journal with id {0}, which is not in this database and schema; \
-         check --journal"
+         check --journal. If that database is lost for good, run `straum storage repair` with the \
+         URL of an empty one"
     )]
     ForeignJournal(String),
     /// The database holds the journal of a bucket, which is not the one that was given.

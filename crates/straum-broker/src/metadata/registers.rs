@@ -66,10 +66,32 @@ pub(crate) const GROUP_PREFIX: &str = "groups/";
 /// The prefix of the continuation registers of member values that exceed one register.
 pub const CONTINUATION_PREFIX: &str = "groups-rest/";
 
-/// Returns whether a register describes a member of a group, rather than the group itself.
-pub fn is_member_register(name: &str) -> bool {
-    name.starts_with(CONTINUATION_PREFIX)
-        || name.strip_prefix(GROUP_PREFIX).is_some_and(|rest| rest.matches('/').count() > 1)
+/// What a register holds, in an operator's terms.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RegisterSubject<'a> {
+    /// The kind of thing, such as "user".
+    pub kind: &'static str,
+    /// Its name. Empty if there is only one such thing.
+    pub name: &'a str,
+}
+
+/// Returns what a register holds, or `None` if brokers and clients maintain it by themselves.
+pub fn describe_register(register: &str) -> Option<RegisterSubject<'_>> {
+    let kinds = [
+        (TOPIC_PREFIX, "topic"),
+        (ACL_PREFIX, "ACL"),
+        (USER_PREFIX, "user"),
+        (QUOTA_PREFIX, "quota"),
+        (GROUP_CONFIGS_PREFIX, "configs of group"),
+        (BROKER_CONFIGS, "broker configs"),
+        (STATIC_BROKER_CONFIGS, "static broker configs"),
+        (ACLS_ENFORCED, "enforcement of ACLs"),
+        (CLUSTER_VERSION, "cluster version"),
+    ];
+    kinds.into_iter().find_map(|(prefix, kind)| {
+        let name = register.strip_prefix(prefix)?;
+        (name.is_empty() || prefix.ends_with('/')).then_some(RegisterSubject { kind, name })
+    })
 }
 
 /// Returns the command that writes a register.

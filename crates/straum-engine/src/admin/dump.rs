@@ -1,17 +1,17 @@
 //! Describes the segments and entries of a storage, without revealing payloads or register values.
 
+use crate::replica::format::Entry;
 use std::io;
 use std::ops::Range;
 
-use super::entries::{JournalItem, read_entries};
-use super::storage::Storage;
+use super::entries::{JournalItem, commands};
+use super::storage::{Storage, segment_id, to_damage};
 use super::verify::MAX_ROUNDS;
-use super::view::{Extent, View, segment_id};
+use super::view::View;
 use super::{Damage, LogName, RecordFormat, Result, TopicNames, io_error};
 use crate::command::share::{ShareAction, ShareCommand};
 use crate::command::{Command, PayloadRef, TransactionParticipant};
 use crate::offset::{Offset, Position};
-use crate::replica::format::CommitGroup;
 use crate::sorted::file::NamedRow;
 
 /// One line of a [`dump`].
@@ -49,18 +49,25 @@ pub enum DumpItem<'a> {
         previous_checksum: u32,
     },
     /// A command of the preceding entry, whether or not it took effect.
-    Command {
-        /// The kind of command, in snake case.
-        kind: &'static str,
-        /// The log that it concerns, if any.
-        log: Option<LogName>,
-        /// The register, group or transactional id that it concerns, if any.
-        name: Option<&'a str>,
-        /// Its numeric fields, by name.
-        fields: Vec<(&'static str, u64)>,
-    },
+    Command(CommandSummary<'a>),
+    /// The last intact point, if the journal had continued. A repair gives up the entries that
+    /// follow.
+    IntactEnd,
     /// A file that cannot be read.
     Damage(&'a Damage),
+}
+
+/// A command without its payload or value.
+#[derive(Debug)]
+pub struct CommandSummary<'a> {
+    /// The kind of command, in snake case.
+    pub kind: &'static str,
+    /// The log that it concerns, if any.
+    pub log: Option<LogName>,
+    /// The register, group or transactional id that it concerns, if any.
+    pub name: Option<&'a str>,
+    /// Its numeric fields, by name.
+    pub fields: Vec<(&'static str, u64)>,
 }
 
 /// Passes the segments of a storage and then its newer entries to `visit`. Writes nothing, and may
@@ -74,19 +81,21 @@ pub fn dump(
     format: &RecordFormat,
     visit: &mut dyn FnMut(DumpItem<'_>) -> io::Result<()>,
 ) -> Result<()> {
-    let mut view = View::open(storage, format, Extent::Complete)?;
+    let mut view = View::open(storage, format)?;
     // The activity of a running broker can look like damage once.
     for _ in 0..MAX_ROUNDS / 2 {
         if view.findings.damage.is_empty() {
             break;
         }
-        view = View::open(storage, format, Extent::Complete)?;
+        view = View::open(storage, format)?;
     }
-    let topics = TopicNames::new(&view.state);
+    let mut topics = view.later.topics.clone();
+    topics.add_topics_of(&view.state);
     let mut visit = |item: DumpItem<'_>| visit(item).map_err(io_error("the output"));
     for part in &view.parts {
         let Some(sorted) = part.segment() else { continue };
-        let (file, positions) = (&storage.segment_name(segment_id(sorted)), part.positions.clone());
+        let file = &storage.segment_name(segment_id(sorted));
+        let positions = part.positions.clone();
         visit(DumpItem::Segment { file, positions, size_bytes: sorted.size_bytes() })?;
         let reader = sorted.open_without_wal(storage)?;
         for block in 0..sorted.trailer.block_count() {
@@ -101,25 +110,25 @@ pub fn dump(
                         })
                     },
                 )?,
-                Err(error) => visit(DumpItem::Damage(&storage.to_damage(error)?))?,
+                Err(error) => visit(DumpItem::Damage(&to_damage(error)?))?,
             }
         }
     }
-    let tail = view.parts.last().map_or(0, |tail| tail.positions.start)..Position::MAX;
-    read_entries(storage, &view.listing, view.journal_id, tail, &mut |item| {
+    let mut intact_end = view.is_rolled_back().then_some(DumpItem::IntactEnd);
+    view.catalog().read_entries(view.tail_start()..Position::MAX, &mut |item| {
         let JournalItem::Entry(position, entry, file) = item else { return Ok(()) };
-        let (time_ms, checksum, previous_checksum) =
-            (entry.time_ms, entry.checksum, entry.predecessor.checksum);
+        intact_end.take_if(|_| position >= view.end.position).map_or(Ok(()), &mut visit)?;
+        let Entry { time_ms, checksum, predecessor, .. } = entry;
+        let previous_checksum = predecessor.checksum;
         visit(DumpItem::Entry { file, position, time_ms, checksum, previous_checksum })?;
-        for batch in entry.groups.iter().flat_map(CommitGroup::write_batches) {
-            batch.commands.iter().try_for_each(|command| visit(describe(command, &topics)))?;
-        }
-        Ok(())
+        commands(&entry)
+            .try_for_each(|command| visit(DumpItem::Command(summarize(&command, &topics))))
     })?;
+    intact_end.map_or(Ok(()), &mut visit)?;
     view.findings.damage.iter().try_for_each(|damage| visit(DumpItem::Damage(damage)))
 }
 
-fn describe<'a>(command: &Command<'a>, topics: &TopicNames<'_>) -> DumpItem<'a> {
+pub(super) fn summarize<'a>(command: &Command<'a>, topics: &TopicNames) -> CommandSummary<'a> {
     let (kind, log, name, fields) = match *command {
         _ if *command == Command::NO_OP => ("no_op", None, None, vec![]),
         Command::Append(append) => (
@@ -186,5 +195,5 @@ fn describe<'a>(command: &Command<'a>, topics: &TopicNames<'_>) -> DumpItem<'a> 
             (kind, None, Some(end.issuer.transactional_id), vec![])
         }
     };
-    DumpItem::Command { kind, log: log.map(|log| topics.name_log(log)), name, fields }
+    CommandSummary { kind, log: log.map(|log| topics.name_log(log)), name, fields }
 }

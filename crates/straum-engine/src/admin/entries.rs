@@ -3,13 +3,13 @@
 use std::io;
 use std::ops::Range;
 
-use super::storage::{Bucket, Listing, Storage, StoredEntry};
+use super::storage::{Bucket, Listing, Storage, StoredEntry, to_damage};
 use super::{Damage, Result, io_error};
 use crate::bytes::ByteReader;
 use crate::command::Command;
 use crate::command::encoding::read_command;
 use crate::disk::recovery::{find_entry_after, is_zero, open_segment};
-use crate::disk::wal_format::{ENTRY_HEADER_BYTES, read_entry};
+use crate::disk::wal_format::{ENTRY_HEADER_BYTES, WalEntry, read_entry};
 use crate::files::header::SEGMENT_HEADER_BYTES;
 use crate::files::names::wal_segment_name;
 use crate::files::real::{RealFileSystem, is_media_error};
@@ -43,12 +43,16 @@ pub(super) enum JournalItem<'a> {
     OpenEnd,
 }
 
-type Visitor<'a> = &'a mut dyn FnMut(JournalItem<'_>) -> Result<()>;
+pub(super) type Visitor<'a> = &'a mut dyn FnMut(JournalItem<'_>) -> Result<()>;
+
+/// Returns the commands of an entry, whether or not they took effect.
+pub(super) fn commands<'a>(entry: &Entry<'a>) -> impl Iterator<Item = Command<'a>> {
+    entry.groups.iter().flat_map(CommitGroup::write_batches).flat_map(|batch| batch.commands)
+}
 
 /// Returns whether an entry only exists to occupy its position.
-pub(super) fn is_anchor(entry: &Entry<'_>) -> bool {
-    let mut batches = entry.groups.iter().flat_map(CommitGroup::write_batches);
-    batches.all(|batch| batch.commands == [Command::NO_OP])
+pub(super) fn is_empty(entry: &Entry<'_>) -> bool {
+    commands(entry).all(|command| command == Command::NO_OP)
 }
 
 /// Visits the entries at `positions`, up to the end of the journal.
@@ -64,7 +68,8 @@ pub(super) fn read_entries(
         Storage::Bucket(bucket) => return read_bucket(&**bucket, journal_id, positions, visit),
     };
     let segments = listing.wal_segments.iter().copied().filter(|first| positions.contains(first));
-    let (mut segments, mut next) = (segments.peekable(), positions.start);
+    let mut segments = segments.peekable();
+    let mut next = positions.start;
     let missing = |next| JournalItem::Damage(Damage::new(wal_segment_name(next), "is missing"));
     if segments.peek().is_none() && !listing.segments.is_empty() {
         visit(missing(next))?;
@@ -77,14 +82,13 @@ pub(super) fn read_entries(
         }
         visit(JournalItem::Reached(first))?;
         let is_last = segments.peek().is_none() && positions.end == Position::MAX;
-        (next, is_intact) = read_wal_segment(storage, files, journal_id, first, is_last, visit)?;
+        (next, is_intact) = read_wal_segment(files, journal_id, first, is_last, visit)?;
     }
     Ok(())
 }
 
 /// Returns the position after the segment's last entry, and whether the segment is intact.
 fn read_wal_segment(
-    storage: &Storage,
     files: &RealFileSystem,
     journal_id: JournalId,
     first: Position,
@@ -94,7 +98,7 @@ fn read_wal_segment(
     let name = &wal_segment_name(first);
     let (size_bytes, mut damage) = match open_segment(files, name, first, journal_id) {
         Ok((header, _)) => (header.size_bytes as usize, None),
-        Err(error) => (0, Some(storage.to_damage(error)?)),
+        Err(error) => (0, Some(to_damage(error)?)),
     };
     let bytes = match read_file(files, name) {
         Ok((bytes, None)) => bytes,
@@ -104,7 +108,7 @@ fn read_wal_segment(
         }
         Err(error) => {
             let error = crate::errors::ReadError::Io { file: name.clone(), error };
-            damage.get_or_insert(storage.to_damage(error)?);
+            damage.get_or_insert(to_damage(error)?);
             Vec::new()
         }
     };
@@ -113,19 +117,20 @@ fn read_wal_segment(
         // A running broker truncates a file that it has sorted and deleted.
         damage.get_or_insert_with(|| corrupt(bytes.len()));
     }
-    // `end` is the byte position after the last intact entry.
-    let (mut next, mut end) = (first, SEGMENT_HEADER_BYTES.min(bytes.len()));
+    let mut next = first;
+    // The byte position after the last intact entry.
+    let mut end = SEGMENT_HEADER_BYTES.min(bytes.len());
     let mut pos = end;
     loop {
         if let Some(entry) = read_entry(&bytes[pos..], &journal_id)
             && (entry.position == next || pos > end && entry.position > next)
             && are_valid_commands(entry.commands)
         {
-            (next, end) = (entry.position + 1, pos + entry.size_bytes);
+            next = entry.position + 1;
+            end = pos + entry.size_bytes;
             pos = end;
             let groups = vec![CommitGroup { instance: 0, number: next, body: entry.commands }];
-            let (time_ms, checksum, predecessor) =
-                (entry.time_ms, entry.checksum, entry.predecessor);
+            let WalEntry { time_ms, checksum, predecessor, .. } = entry;
             let decoded = Entry { time_ms, checksum, predecessor, groups };
             visit(JournalItem::Entry(entry.position, decoded, name))?;
         } else if !is_zero(&bytes[end..])
@@ -193,8 +198,10 @@ fn read_bucket(
     positions: Range<Position>,
     visit: Visitor<'_>,
 ) -> Result<()> {
-    // `gap_end` is the position of an entry beyond the gap that is being read.
-    let (mut next, mut gap_end, mut is_in_gap) = (positions.start, 0, false);
+    let mut next = positions.start;
+    // The position of an entry beyond the gap that is being read.
+    let mut gap_end = 0;
+    let mut is_in_gap = false;
     let mut resumptions = 0..MAX_RESUMPTIONS;
     // The first corrupt position since the last intact entry.
     let mut corrupt_since = None;
@@ -226,7 +233,8 @@ fn read_bucket(
                             if resumptions.next().is_none() {
                                 return Ok(());
                             }
-                            (next, is_in_gap) = (position, was_in_gap);
+                            next = position;
+                            is_in_gap = was_in_gap;
                             break;
                         }
                         gap_end = later;

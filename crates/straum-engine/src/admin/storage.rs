@@ -1,5 +1,6 @@
 //! The two kinds of storage, behind one set of operations.
 
+use crate::sorted::file::SortedSegment;
 use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
@@ -58,8 +59,12 @@ pub trait Bucket: BlockingObjectStore {
     /// storage lacks the record of the last entry that brokers compare their history with.
     fn rejects_end(&self, end: JournalEnd) -> io::Result<bool>;
 
-    /// Copies an object, if it exists, to the same key below `directory`.
-    fn copy_into(&self, location: ObjectLocation, directory: &str) -> io::Result<()>;
+    /// Copies those of the objects that exist to their [keys](ObjectLocation::object_key) below
+    /// `directory`.
+    fn copy_into(&self, locations: &[ObjectLocation], directory: &str) -> io::Result<()>;
+
+    /// Returns a bucket for reading what [`copy_into`](Self::copy_into) has put below `directory`.
+    fn subdirectory(&self, directory: &str) -> Arc<dyn Bucket>;
 
     /// Deletes an object, if it exists.
     fn delete(&self, location: ObjectLocation) -> io::Result<()>;
@@ -85,8 +90,24 @@ pub(super) struct Listing {
     pub(super) wal_segments: Vec<Position>,
     /// The files that an interrupted process left under a temporary name.
     pub(super) unfinished: Vec<String>,
-    /// Whether the output of an interrupted repair is omitted.
+    /// Whether the output of an interrupted commit is omitted.
     pub(super) has_undo_file: bool,
+}
+
+impl Listing {
+    pub(super) fn segment_ids(&self) -> impl DoubleEndedIterator<Item = SegmentId> {
+        self.segments.iter().map(|(id, _)| *id)
+    }
+
+    /// Returns where to start reading entries in order to find the entry at `position`. A WAL
+    /// segment is read from its start.
+    pub(super) fn read_start(&self, position: Position) -> Position {
+        self.wal_segments.iter().copied().rfind(|first| *first <= position).unwrap_or(position)
+    }
+}
+
+pub(super) fn segment_id(sorted: &SortedSegment) -> SegmentId {
+    (sorted.header.first_position, sorted.trailer.generation)
 }
 
 pub(super) fn segment_location((first_position, generation): SegmentId) -> ObjectLocation {
@@ -102,8 +123,8 @@ impl Storage {
         Ok(Self::Directory(Arc::new(RealFileSystem::open_read_only(dir)?)))
     }
 
-    /// Locks a data directory for writing, and creates it if necessary. Rolls back an interrupted
-    /// repair.
+    /// Locks a data directory for writing, and creates it if necessary. Deletes what an interrupted
+    /// process has written without committing it.
     ///
     /// # Errors
     /// Returns [`io::ErrorKind::WouldBlock`] if a broker is using it, or a file system error.
@@ -111,12 +132,31 @@ impl Storage {
         let files = RealFileSystem::open(dir)?;
         if let Some(uncommitted) = read_undo_file(&files)? {
             for name in files.list_files()?.iter().filter(|name| uncommitted.contains(*name)) {
-                files.move_into(name, "quarantine/interrupted")?;
+                files.remove(name)?;
             }
+            files.sync_dir()?;
             files.remove(UNDO_FILE)?;
             files.sync_dir()?;
         }
         Ok(Self::Directory(Arc::new(files)))
+    }
+
+    /// Opens a directory within this storage for reading.
+    pub(super) fn subdirectory(&self, name: &str) -> io::Result<Self> {
+        Ok(match self {
+            Self::Directory(files) => Self::Directory(Arc::new(files.open_subdirectory(name)?)),
+            Self::Bucket(bucket) => Self::Bucket(bucket.subdirectory(name)),
+        })
+    }
+
+    pub(super) fn is_bucket(&self) -> bool {
+        matches!(self, Self::Bucket(_))
+    }
+
+    /// Returns whether a standalone broker has written a snapshot. It does that while the journal
+    /// continues, so the snapshot's time and start offsets can be from after its last entry.
+    pub(super) fn is_standalone_snapshot(&self, sorted: &SortedSegment) -> bool {
+        !self.is_bucket() && sorted.trailer.generation == 0
     }
 
     pub(super) fn list(&self) -> Result<Listing> {
@@ -175,27 +215,22 @@ impl Storage {
             Self::Bucket(bucket) => bucket.object_key(segment_location(id)),
         }
     }
+}
 
-    /// Returns the damage that an error is evidence of, or the error itself if a retry may succeed.
-    pub(super) fn to_damage(&self, error: impl Into<OpenError>) -> Result<Damage> {
-        let (file, problem) = match error.into() {
-            OpenError::Corrupt { file, byte } => (file, format!("is corrupt at byte {byte}")),
-            OpenError::JournalIdMismatch { file } => (file, "belongs to another cluster".into()),
-            OpenError::Io { file, error } => match error.kind() {
-                io::ErrorKind::NotFound => (file, "is missing".into()),
-                io::ErrorKind::UnexpectedEof => (file, "is truncated".into()),
-                _ if is_media_error(&error) => (file, format!("is unreadable: {error}")),
-                _ => return Err(OpenError::Io { file, error }.into()),
-            },
-            error => return Err(error.into()),
-        };
-        Ok(match FileKind::from_name(&file) {
-            FileKind::Sorted(first, generation) => {
-                Damage::new(self.segment_name((first, generation)), problem)
-            }
-            _ => Damage::new(file, problem),
-        })
-    }
+/// Returns the damage that an error is evidence of, or the error itself if a retry may succeed.
+pub(super) fn to_damage(error: impl Into<OpenError>) -> Result<Damage> {
+    let (file, problem) = match error.into() {
+        OpenError::Corrupt { file, byte } => (file, format!("is corrupt at byte {byte}")),
+        OpenError::JournalIdMismatch { file } => (file, "belongs to another cluster".into()),
+        OpenError::Io { file, error } => match error.kind() {
+            io::ErrorKind::NotFound => (file, "is missing".into()),
+            io::ErrorKind::UnexpectedEof => (file, "is truncated".into()),
+            _ if is_media_error(&error) => (file, format!("is unreadable: {error}")),
+            _ => return Err(OpenError::Io { file, error }.into()),
+        },
+        error => return Err(error.into()),
+    };
+    Ok(Damage::new(file, problem))
 }
 
 /// Returns the names in the [`UNDO_FILE`], if it exists.
@@ -216,7 +251,6 @@ pub(super) fn write_unfinished(
     next_part: &mut dyn FnMut() -> std::result::Result<Option<Vec<u8>>, ReadError>,
 ) -> Result<()> {
     let name = &format!("{name}{TEMP_SUFFIX}");
-    files.remove(name).ok(); // An earlier run may have left it.
     let file = files.create(name, 0).map_err(io_error(name))?;
     let mut write = || {
         let mut pos = 0;
@@ -245,6 +279,13 @@ impl Directory for Storage {
                 let object = SegmentObjectDirectory(Arc::clone(bucket) as _).open(name)?;
                 Ok(StorageFile(Some(Box::new(object))))
             }
+        }
+    }
+
+    fn display_name(&self, name: &str) -> String {
+        match FileKind::from_name(name) {
+            FileKind::Sorted(first, generation) => self.segment_name((first, generation)),
+            _ => name.into(),
         }
     }
 }

@@ -3,11 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::{io, mem, thread};
 
-use super::storage::{Storage, StorageFile, segment_location};
-use super::view::{Part, Source, View, segment_id};
+use super::catalog::{Part, Source};
+use super::storage::{Storage, StorageFile, segment_id, segment_location, to_damage};
+use super::view::View;
 use super::{Damage, Result};
 use crate::chunk::Chunk;
 use crate::chunk::frames::FramedPayload;
@@ -86,7 +87,8 @@ impl View {
             Storage::Directory(_) => listable_segment_bytes(sizes.sum()).max(DIRECTORY_GROUP_BYTES),
             Storage::Bucket(_) => BUCKET_GROUP_BYTES,
         };
-        let (mut groups, mut group_bytes) = (Vec::<Range<usize>>::new(), 0);
+        let mut groups = Vec::<Range<usize>>::new();
+        let mut group_bytes = 0;
         for (index, part) in self.parts.iter().enumerate().skip(first) {
             let part_bytes = part.segment().map_or(0, |sorted| sorted.size_bytes());
             group_bytes += part_bytes;
@@ -173,14 +175,7 @@ impl View {
             for (position, row) in rows {
                 let (index, reader) = &mut readers[position];
                 let log = self.state.logs.get_by_slot(row.slot);
-                let name = log.filter(|(_, log)| log.id == row.summary.id).map(|(name, _)| name);
-                // A degraded replay can assign other ids than the logs had originally.
-                let is_live = name == Some(&row.name);
-                if let (Some(_), false, PartReader::Stored(reader, _)) = (name, is_live, &reader) {
-                    let file = self.storage.segment_name(segment_id(&reader.sorted));
-                    let damage = Damage::new(file, "contradicts the surviving entries");
-                    queue.push(*index, Item::Damage(damage, None))?;
-                }
+                let is_live = log.is_some_and(|(_, log)| log.id == row.summary.id);
                 let offsets = selection.get(&row.slot).filter(|_| is_live);
                 let has_offsets = offsets.is_some_and(|offsets| {
                     offsets.start < row.summary.next_offset && row.first_offset < offsets.end
@@ -197,6 +192,37 @@ impl View {
     }
 }
 
+/// A chunk with the name of its log, or the reason why some are unreadable.
+pub(super) type SegmentChunk<'a> = std::result::Result<(&'a str, &'a Chunk), Damage>;
+
+/// Visits all chunks of a segment that belongs to no view. Payloads in data objects stay pointers.
+pub(super) fn visit_segment_chunks(
+    storage: &Storage,
+    sorted: &SortedSegment,
+    visit: &mut dyn FnMut(SegmentChunk<'_>) -> Result<()>,
+) -> Result<()> {
+    let reader = Arc::new(*sorted).open(storage)?;
+    for block in 0..sorted.trailer.block_count() {
+        let rows = match reader.read_rows(block) {
+            Ok(rows) => rows,
+            Err(error) => {
+                visit(Err(to_damage(error)?))?;
+                continue;
+            }
+        };
+        for NamedRow { name, log, .. } in rows {
+            for number in 0..log.chunk_count {
+                let stored = reader.read_stored_chunk(&log, number);
+                match stored.and_then(|stored| reader.load_chunk(stored)) {
+                    Ok(chunk) => visit(Ok((&name, &chunk)))?,
+                    Err(error) => visit(Err(to_damage(error)?))?,
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Starts reading a byte range of a segment, if it is in a bucket.
 fn prefetch_object(storage: &Storage, sorted: &SortedSegment, range: Range<u64>) {
     if let Storage::Bucket(bucket) = storage {
@@ -210,13 +236,13 @@ fn verify_metadata(
     storage: &Storage,
     reader: &SegmentReader<StorageFile>,
 ) -> std::result::Result<(), OpenError> {
-    let (sorted, name) = (&reader.sorted, &reader.sorted.name());
+    let sorted = &reader.sorted;
     // A bucket's segments are read with the copies of these that the segment list holds.
-    if let Storage::Bucket(_) = storage {
-        let file = storage.open(name).map_err(OpenError::io_error_mapper(name))?;
-        let stored = SortedSegment::read_from(&file, sorted.trailer.size_bytes, name)?;
+    if storage.is_bucket() {
+        let stored =
+            SortedSegment::read_listed(storage, &sorted.name(), sorted.trailer.size_bytes)?;
         if (stored.header, stored.trailer) != (sorted.header, sorted.trailer) {
-            return Err(OpenError::corrupt(name, 0));
+            return Err(OpenError::corrupt(&storage.segment_name(segment_id(sorted)), 0));
         }
     }
     if sorted.has_snapshot() {
@@ -226,7 +252,6 @@ fn verify_metadata(
 }
 
 struct Row {
-    name: String,
     slot: u32,
     first_offset: Offset,
     summary: LogSummary,
@@ -245,8 +270,7 @@ impl PartReader<'_> {
         Ok(match self {
             Self::Stored(reader, _) => {
                 let rows = reader.read_rows(block)?.into_iter();
-                rows.map(|NamedRow { name, slot, log }| Row {
-                    name,
+                rows.map(|NamedRow { slot, log, .. }| Row {
                     slot,
                     first_offset: log.first_offset,
                     summary: log.summary,
@@ -257,10 +281,9 @@ impl PartReader<'_> {
             Self::Frozen(state) => {
                 let slots = block * SLOTS_PER_BLOCK..(block + 1) * SLOTS_PER_BLOCK;
                 let rows = slots.filter_map(|slot| {
-                    let (name, log) = state.logs.get_by_slot(slot)?;
+                    let (_, log) = state.logs.get_by_slot(slot)?;
                     let summary = log.frozen_summary(state.logs.epoch());
                     Some(Row {
-                        name: name.into(),
                         slot,
                         first_offset: log.first_offset_in_memory(),
                         summary,
@@ -362,12 +385,19 @@ struct ItemQueue<'a> {
 
 impl<'a> ItemQueue<'a> {
     fn new(storage: &'a Storage, depth: Depth, visit: Visitor<'a>) -> Self {
-        let (items, size_bytes, pointers, missing_objects) = Default::default();
-        Self { storage, depth, visit, items, size_bytes, pointers, missing_objects }
+        Self {
+            storage,
+            depth,
+            visit,
+            items: Vec::new(),
+            size_bytes: 0,
+            pointers: Vec::new(),
+            missing_objects: BTreeSet::new(),
+        }
     }
 
     fn report(&mut self, index: usize, error: impl Into<OpenError>) -> Result<()> {
-        let damage = self.storage.to_damage(error)?;
+        let damage = to_damage(error)?;
         self.push(index, Item::Damage(damage, None))
     }
 
@@ -400,7 +430,7 @@ impl<'a> ItemQueue<'a> {
             return Ok(());
         }
         let has_pointers = self.depth >= Depth::Payloads
-            && matches!(self.storage, Storage::Bucket(_))
+            && self.storage.is_bucket()
             && external_payloads(&chunk).next().is_some();
         if !has_pointers && chunk.first_offset() >= offsets.start {
             return self.push(index, Item::Chunk(slot, chunk));
@@ -482,7 +512,8 @@ impl<'a> ItemQueue<'a> {
         // After an error, the halves are read separately until the failing pointers are isolated.
         let mut pending = vec![&pointers[..]];
         while let Some(pointers) = pending.pop() {
-            let (location, count) = (pointers[0].pointer.object_location(), payloads.len());
+            let location = pointers[0].pointer.object_location();
+            let count = payloads.len();
             let result = if self.missing_objects.contains(&location) {
                 Err(ReadError::Io {
                     file: location.object_key(),
@@ -494,7 +525,7 @@ impl<'a> ItemQueue<'a> {
             let Err(error) = result else { continue };
             payloads.truncate(count);
             let is_missing = error.is_deleted();
-            let damage = self.storage.to_damage(error)?;
+            let damage = to_damage(error)?;
             if pointers.len() > 1 {
                 let (first, second) = pointers.split_at(pointers.len() / 2);
                 pending.extend([second, first]);

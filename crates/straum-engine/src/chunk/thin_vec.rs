@@ -13,10 +13,6 @@ impl<T> ThinVec<T> {
         self.0.get_or_insert_default().push(item);
     }
 
-    pub(crate) fn pop(&mut self) -> Option<T> {
-        self.0.as_mut()?.pop()
-    }
-
     /// Removes the first `count` items and releases their memory.
     pub(crate) fn remove_first(&mut self, count: usize) {
         if let Some(items) = &mut self.0 {

@@ -11,7 +11,7 @@ pub(crate) const TEMP_SUFFIX: &str = ".new";
 /// The file that holds disk space in reserve. It has no contents, and recovery ignores it.
 pub(crate) const RESERVE_FILE: &str = "straum.reserve";
 
-/// The file that lists the output of a repair, one name per line, until the repair is committed.
+/// The file that lists the output of a repair or a copy, one name per line, until it is committed.
 pub(crate) const UNDO_FILE: &str = "straum.undo";
 
 /// The file suffixes of format version 1.

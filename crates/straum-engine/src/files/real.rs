@@ -72,13 +72,27 @@ impl RealFileSystem {
         Self::open_read_only(&self.path)
     }
 
-    /// Durably moves a file into a subdirectory, which is created if necessary.
-    pub(crate) fn move_into(&self, name: &str, subdirectory: &str) -> io::Result<()> {
-        let path = self.path.join(subdirectory);
-        create_dir_durably(&path)?;
-        self.rename(name, &format!("{subdirectory}/{name}"))?;
-        fsync_dir(&path)?;
-        self.sync_dir()
+    /// Opens a subdirectory for reading.
+    pub(crate) fn open_subdirectory(&self, name: &str) -> io::Result<Self> {
+        Self::open_read_only(&self.path.join(name))
+    }
+
+    /// Durably gives files a second name in a subdirectory, which is created if necessary. On a
+    /// file system without hard links, it copies them.
+    pub(crate) fn link_into(&self, names: &[String], subdirectory: &str) -> io::Result<()> {
+        let directory = self.path.join(subdirectory);
+        create_dir_durably(&directory)?;
+        for name in names {
+            let source = self.path.join(name);
+            let target = directory.join(name);
+            // Copying onto a link that an earlier call has left would truncate the source.
+            super::ignore_not_found(fs::remove_file(&target))?;
+            if fs::hard_link(&source, &target).is_err() {
+                fs::copy(&source, &target)?;
+                fs::File::open(&target)?.sync_all()?;
+            }
+        }
+        fsync_dir(&directory)
     }
 }
 

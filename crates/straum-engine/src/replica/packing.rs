@@ -4,7 +4,6 @@
 //! only the pointers change. Packing also moves live payloads out of mostly dead objects, so that
 //! those can be deleted.
 
-use super::rewriting::segment_key;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,6 +15,7 @@ use crate::objects::{
     BlockingObjectStore, DataObjectId, ExternalPayload, InMemorySegment, PayloadPointer,
     read_payloads,
 };
+use crate::replica::rewriting::segment_key;
 use crate::replica::segments::DataObjectRange;
 use crate::sorted::file::{NamedRow, SegmentReader, SortedSegment};
 use crate::sorted::merging::{LogStartLookup, SegmentMerge};

@@ -51,7 +51,7 @@ const READAHEAD_STEP_BYTES: u64 = 1 << 20;
 const RETRY_UNREADABLE_ONE_IN: u64 = 32;
 
 /// Generations are chosen below this bound, because a repair needs room for higher generations.
-pub(super) const GENERATION_LIMIT: u32 = 1 << 31;
+pub(crate) const GENERATION_LIMIT: u32 = 1 << 31;
 
 /// A rewrite job that can run on any thread.
 #[derive(Debug)]

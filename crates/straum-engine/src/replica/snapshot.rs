@@ -1,11 +1,11 @@
 //! The snapshot from which a replica starts: the newest sorted segment of a cluster journal.
 
-use super::rewriting::segment_key;
 use std::fmt::Debug;
 use std::sync::Arc;
 
 use super::ObjectStorageSettings;
 use super::applied::AppliedState;
+use super::rewriting::segment_key;
 use super::segments::{FREEZES_PER_RETAINED_ENTRIES, FreezeThresholds, SegmentTracker};
 use crate::engine::Engine;
 use crate::files::names::sorted_segment_name;

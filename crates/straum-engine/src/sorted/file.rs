@@ -127,7 +127,7 @@ impl SortedSegment {
     pub(crate) fn read(files: &impl FileSystem, name: &str) -> Result<Self, OpenError> {
         let file = files.open(name).map_err(OpenError::io_error_mapper(name))?;
         let file_bytes = file.size_bytes().map_err(OpenError::io_error_mapper(name))?;
-        Self::read_from(&file, file_bytes, name)
+        Self::read_and_validate(&file, file_bytes, name, name)
     }
 
     /// Reconstructs the trailer of a file whose end is corrupt or cut off, by searching for its
@@ -175,31 +175,6 @@ impl SortedSegment {
             ..SortedTrailer::default()
         };
         Some(Self { header, trailer })
-    }
-
-    /// Returns whether the remains of a [salvaged](Self::salvage) segment's trailer confirm its end
-    /// position. Otherwise, a missing segment may have covered some of those entries.
-    pub(crate) fn confirms_end(&self, file: &impl ReadFile) -> bool {
-        let pos = self.trailer.size_bytes - TRAILER_BYTES as u64;
-        let end = self.trailer.end_position.to_le_bytes();
-        let mut bytes = [0; TRAILER_BYTES];
-        if file.read_at(pos, &mut bytes[..end.len()]).is_ok() && bytes.starts_with(&end) {
-            return true;
-        }
-        // The stored end position may be what is corrupt. Then the rest of the trailer passes its
-        // checksum with the expected end position.
-        let is_whole = file.read_at(pos, &mut bytes).is_ok();
-        bytes[..end.len()].copy_from_slice(&end);
-        is_whole && SortedTrailer::decode(&bytes, &self.header).is_some()
-    }
-
-    /// Like [`read`](Self::read), but for a file that is already open.
-    pub(crate) fn read_from(
-        file: &impl ReadFile,
-        file_bytes: u64,
-        name: &str,
-    ) -> Result<Self, OpenError> {
-        Self::read_and_validate(file, file_bytes, name, name)
     }
 
     /// Like [`read`](Self::read), but for a file whose size is known from a listing.

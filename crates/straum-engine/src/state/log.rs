@@ -319,18 +319,6 @@ impl Log {
         self.closed.iter().map(|closed| &*closed.chunk).chain([&self.open])
     }
 
-    /// Removes the payloads from offset `end` on, as far as they are in memory and not truncated.
-    /// They must be neither durable nor frozen.
-    pub(crate) fn rewind(&mut self, end: Offset) {
-        let end = end.max(self.start_offset);
-        while self.open.first_offset() > end
-            && let Some(last) = self.closed.pop()
-        {
-            self.open = Arc::unwrap_or_clone(last.chunk);
-        }
-        self.open = self.open.copy_to_chunk(self.open.start_cursor(), self.open.seek(end));
-    }
-
     /// Returns the first offset in memory, or the next offset if nothing is in memory.
     pub(crate) fn first_offset_in_memory(&self) -> Offset {
         self.closed.first().map_or(self.open.first_offset(), |chunk| chunk.first_offset())

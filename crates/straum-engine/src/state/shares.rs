@@ -426,7 +426,7 @@ impl InFlightIndex {
 impl State {
     pub(super) fn apply_share_command(&mut self, command: &ShareCommand<'_>) -> Outcome {
         let ShareCommand { group, log, action } = *command;
-        // This does not depend on the outcome, so that a repair assigns the original versions.
+        // The format requires this whatever the outcome.
         self.last_version += u64::from(matches!(action, ShareAction::Update { .. }));
         if self.is_unknown_partition(log) {
             return Outcome::UnknownPartition;
@@ -521,36 +521,6 @@ impl State {
         self.topics.in_flight.update(key, share.weight, 0);
         self.topics.shares.remove_key(key);
         self.shares.remove(&key.into())
-    }
-
-    /// Prepares for an update that follows lost updates, in a repair. The records that the lost
-    /// updates may have acquired become available, since their fate is unknown. Otherwise they
-    /// would leave a gap, and all later commands of the share-partition would fail.
-    pub(crate) fn bridge_share_gap(&mut self, command: &ShareCommand<'_>) {
-        let ShareAction::Update { rules, ranges, .. } = command.action else { return };
-        if !ranges.iter().any(|(_, transition)| matches!(transition, Transition::Acquire(_))) {
-            return;
-        }
-        // If the seek is lost too, the start is unknown. A repeated delivery is the lesser harm.
-        let action = ShareAction::Seek { offset: 0, if_absent: true };
-        self.apply_share_command(&ShareCommand { action, ..*command });
-        let bridge = |share: &mut SharePartition| {
-            // The update itself covers the offsets from its first range on.
-            let mut updated = ranges.iter().map(|(range, _)| range);
-            let first_new = updated.find(|range| range.end > share.next_offset);
-            let offsets = share.next_offset..first_new.map_or(0, |range| range.start);
-            let capacity = u64::from(rules.max_in_flight).saturating_sub(share.in_flight);
-            if !offsets.is_empty() && offsets.end - offsets.start <= capacity {
-                share.next_offset = offsets.end;
-                share.insert(ShareRun {
-                    offsets,
-                    delivery_count: 1,
-                    state: RecordState::Available,
-                });
-            }
-            Ok(Outcome::Done)
-        };
-        self.change_share_partition(&offset_key(command.group, command.log), bridge).ok();
     }
 
     pub(crate) fn in_flight_index(&self) -> &InFlightIndex {

@@ -255,13 +255,7 @@ impl UnstableOffsets {
     /// in it.
     pub(crate) fn remove_log(&mut self, slot: u32) -> Vec<Arc<str>> {
         self.ended.extract_if(TransactionStart::all_from(slot, 0), |_, _| true).for_each(drop);
-        self.remove_open(slot, 0)
-    }
-
-    /// Removes the open transactions that began in the log in `slot` at offset `from` or later, and
-    /// returns their transactional ids.
-    fn remove_open(&mut self, slot: u32, from: Offset) -> Vec<Arc<str>> {
-        let removed = self.open.extract_if(TransactionStart::all_from(slot, from), |_, _| true);
+        let removed = self.open.extract_if(TransactionStart::all_from(slot, 0), |_, _| true);
         removed.map(|(_, id)| id).collect()
     }
 }
@@ -671,18 +665,6 @@ impl State {
                 open.logs.remove(&slot);
             }
         }
-    }
-
-    /// Makes the open transactions forget the log in `slot` if they began there at offset `from` or
-    /// later, and returns their ids. A repair calls this when it discards those payloads.
-    pub(crate) fn rewind_transactions(&mut self, slot: u32, from: Offset) -> Vec<Arc<str>> {
-        let ids = self.logs.unstable.remove_open(slot, from);
-        for id in &ids {
-            if let Some(open) = self.transactions.get_mut(&**id) {
-                open.logs.remove(&slot);
-            }
-        }
-        ids
     }
 
     /// Rebuilds the indexes that are derived from the transactions after a restore.

@@ -1,5 +1,6 @@
 //! `straum storage`: verifies, dumps, repairs and copies a data directory or a cluster's storage.
 
+mod lost;
 mod output;
 
 use std::io::{self, BufWriter, Write};
@@ -9,19 +10,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
+use lost::LostArgs;
 use output::Printer;
-use straum_broker::metadata::registers::{
-    BROKER_PREFIX, COORDINATOR_PREFIX, PEER_SECRET, is_member_register,
-};
+use straum_broker::metadata::registers::{BROKER_PREFIX, COORDINATOR_PREFIX, PEER_SECRET};
 use straum_engine::admin::{self, AdminError, Progress, RecordFormat, Storage, TransactionRole};
 use straum_engine::{OpenError, ProducerEpoch};
 use straum_protocol::batch;
 use straum_storage::bucket::AdminBucket;
 use straum_storage::cluster_storage::{
-    ClusterStorage, IfEmpty, StorageOpenError, StorageUrls, UrlError, is_memory_url,
+    IfEmpty, StorageOpenError, StorageUrls, UrlError, is_memory_url,
 };
 use straum_storage::location::{self, LocationError};
-use straum_storage::metrics::StorageMetrics;
 use tokio::runtime::Runtime;
 
 /// The exit code for storage that is unreachable or in use, and for a failed system call.
@@ -34,6 +33,9 @@ const EXIT_CORRUPT: u8 = 3;
 const BROKER_SILENCE: Duration = Duration::from_secs(5);
 /// The registers that describe a cluster's running brokers, which a copy does not have.
 const BROKER_REGISTERS: [&str; 3] = [BROKER_PREFIX, COORDINATOR_PREFIX, PEER_SECRET];
+
+const LOST_DATABASE_WARNING: &str = "the bucket's journal is not in this database and schema. \
+    Unless its database is lost for good, check --journal: a repair binds the bucket to this one";
 
 const MANUAL: &str = "\
 A LOCATION is a data directory, as in `serve --data-dir`, or a URL, as in `serve --store`. For a
@@ -76,19 +78,25 @@ enum Action {
         #[command(flatten)]
         location: Location,
     },
-    /// List the segments with their offset ranges, and the entries after them with their commands.
+    /// List the segments and the newer entries, or what a repair gives up.
     ///
-    /// This writes nothing, and brokers may be running. It shows no record contents and no
-    /// credentials.
+    /// This writes nothing, and brokers may be running. It shows no credentials, and record
+    /// contents only with --records.
     Dump {
         #[command(flatten)]
         location: Location,
+        #[command(flatten)]
+        lost: LostArgs,
     },
-    /// Make corrupt storage usable again, giving up what cannot be recovered.
+    /// Return the cluster to the last intact point of its journal, and skip corrupt records.
     ///
-    /// Without --accept-data-loss, this only prints what would be given up. All other records keep
-    /// their offsets, and consumers skip the lost ones. Replaced files are moved to quarantine/
-    /// within the storage; nothing is deleted. Stop all brokers first.
+    /// Without --accept-data-loss, this only prints that point and what would be given up. Topics,
+    /// configs, users, ACLs, offsets and transactions are then as they were at that point. The
+    /// remaining records keep their offsets, and consumers skip the lost ones. What is given up goes
+    /// to quarantine/ within the storage, where `dump` can read it. Stop all brokers first.
+    ///
+    /// If the database of a cluster with --journal is lost for good, name an empty one with
+    /// --journal. The cluster then continues from what its bucket holds.
     Repair {
         #[command(flatten)]
         location: Location,
@@ -160,8 +168,8 @@ fn next_step(error: &AdminError) -> &'static str {
             ". Copy to an empty location instead, such as a new directory, prefix or ?schema=NAME"
         }
         AdminError::DivergedSource => {
-            ". Copy to an empty location instead, such as a new directory, prefix or ?schema=NAME. \
-             If this one is now incomplete, `straum storage repair` takes it back to the last copy"
+            ". The destination was not modified, and may hold records that the source has lost. \
+             Copy to an empty location instead, such as a new directory, prefix or ?schema=NAME"
         }
         AdminError::ForeignDestination => {
             ". It was not modified; copy to an empty location instead, such as a new \
@@ -174,8 +182,7 @@ fn next_step(error: &AdminError) -> &'static str {
         AdminError::InUse => ". Stop it, and run this command again",
         AdminError::Storage(OpenError::Incomplete) => {
             ". Run the interrupted command again to finish it. If an earlier copy completed, \
-             `straum storage repair` on the incomplete location goes back to that one, unless both \
-             of its snapshots are lost"
+             `straum storage repair` on the incomplete location goes back to that one"
         }
         _ => "",
     }
@@ -269,31 +276,15 @@ fn run_action(
             Ok(report.damage.is_empty())
         }
         Action::Repair { location, accept_data_loss: true } => {
-            let Opened { storage, name: location } = &location.open(Access::Modify, runtime)?;
-            let action = format!("repair {location}");
-            let failed = StorageError::admin(&action, location);
-            let assessment =
-                with_progress("Verifying", |progress| admin::verify(storage, format, progress));
-            let assessment = assessment.map_err(&failed)?;
-            let verified_at = Instant::now();
-            let report = assessment.report();
-            let mut quarantine = None;
-            if !report.damage.is_empty() {
-                // An interrupted repair cannot tell afterward what it has already given up.
-                Printer { out: io::stderr(), is_json: false }.findings(&report)?;
-                // A bucket has no lock. The repair fails if a heartbeat arrives before it starts.
-                if matches!(storage, Storage::Bucket(_)) && assessment.has_register(BROKER_PREFIX) {
-                    std::thread::sleep(BROKER_SILENCE.saturating_sub(verified_at.elapsed()));
-                }
-                quarantine = Some(
-                    with_progress("Repairing", |progress| assessment.repair(progress))
-                        .map_err(&failed)?,
-                );
-            }
-            printer.report(location, &report, quarantine.as_deref())?;
+            repair(&location.open(Access::Modify, runtime)?, printer).map(|()| true)
+        }
+        Action::Dump { location, lost } if lost.is_requested() => {
+            let Opened { storage, name: location } = &location.open(Access::Read, runtime)?;
+            let dumped = lost.dump(storage, format, printer);
+            dumped.map_err(StorageError::admin(&format!("dump {location}"), location))?;
             Ok(true)
         }
-        Action::Dump { location } => {
+        Action::Dump { location, .. } => {
             let Opened { storage, name: location } = &location.open(Access::Read, runtime)?;
             let mut is_intact = true;
             let dumped = admin::dump(storage, format, &mut |item| {
@@ -318,6 +309,33 @@ fn run_action(
             Ok(true)
         }
     }
+}
+
+fn repair(opened: &Opened, printer: &mut Printer<impl Write>) -> Result<(), StorageError> {
+    let Opened { storage, name: location } = opened;
+    let action = format!("repair {location}");
+    let failed = StorageError::admin(&action, location);
+    let verify = |progress: Progress<'_>| admin::verify(storage, &record_format(), progress);
+    let assessment = with_progress("Verifying", verify).map_err(&failed)?;
+    let verified_at = Instant::now();
+    let report = assessment.report();
+    if report.damage.is_empty() {
+        return Ok(printer.report(location, &report, None)?);
+    }
+
+    // Once the repair has committed, nothing can tell what it gave up, so the findings come first.
+    if printer.is_json {
+        Printer { out: io::stderr(), is_json: false }.findings(&report)?;
+    } else {
+        printer.findings(&report)?;
+        printer.out.flush()?;
+    }
+    // A bucket has no lock. The repair fails if a heartbeat arrives before its anchor.
+    if matches!(storage, Storage::Bucket(_)) && assessment.has_register(BROKER_PREFIX) {
+        std::thread::sleep(BROKER_SILENCE.saturating_sub(verified_at.elapsed()));
+    }
+    let quarantine = with_progress("Repairing", |progress| assessment.repair(progress));
+    Ok(printer.report(location, &report, Some(quarantine.map_err(&failed)?))?)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -382,9 +400,17 @@ fn open(
     let urls = StorageUrls::parse(location, journal)?;
     let if_empty = if access == Access::Create { IfEmpty::Create } else { IfEmpty::Fail };
     let name = urls.to_string();
-    let metrics = StorageMetrics::default();
-    match runtime.block_on(ClusterStorage::open(&urls, if_empty, None, &metrics)) {
-        Ok(store) => Ok(Opened { storage: Storage::Bucket(Arc::new(AdminBucket(store))), name }),
+    match runtime.block_on(AdminBucket::open(&urls, if_empty)) {
+        Ok(bucket) => {
+            if bucket.has_lost_its_database() {
+                writeln!(
+                    io::stderr(),
+                    "warning: {}",
+                    LOST_DATABASE_WARNING.replace("--journal", journal_option)
+                )?;
+            }
+            Ok(Opened { storage: Storage::Bucket(Arc::new(bucket)), name })
+        }
         Err(StorageOpenError::Location(LocationError::NoCluster)) => Err(StorageError::Empty(name)),
         Err(error) => Err(StorageError::Location { name, error, journal_option }),
     }
@@ -419,10 +445,6 @@ fn record_format() -> RecordFormat {
             };
             Some((batch::transactional_producer_id(payload)?, role))
         },
-        // Its real retention is unknown.
-        topic_metadata:
-            br#"{"cleanup.policy":"delete","retention.bytes":"-1","retention.ms":"-1"}"#.to_vec(),
-        is_session_register: is_member_register,
     }
 }
 

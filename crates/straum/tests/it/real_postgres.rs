@@ -6,6 +6,7 @@ mod broker;
 mod deployment;
 mod outages;
 mod proxy;
+mod recovery;
 mod rules;
 pub(crate) mod server;
 mod smoke;

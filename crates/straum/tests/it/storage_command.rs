@@ -4,7 +4,9 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -306,22 +308,55 @@ async fn running_cluster_is_backed_up_incrementally_and_restored() {
 }
 
 #[tokio::test]
-async fn consumers_rejoin_after_a_repair_that_lost_a_join() {
-    let (location, mut broker, mut records) = populate(true).await;
-    let epoch = broker.heartbeat("lost member", 0).await.member_epoch;
-    let other_epoch = broker.heartbeat("other", 0).await.member_epoch;
-    assert!(broker.heartbeat("lost member", epoch).await.member_epoch > epoch);
-    broker.produce(1, &mut records).await;
+async fn repair_undoes_later_changes_and_their_records_can_be_produced_again() {
+    let (location, mut broker, kept) = populate(false).await;
+    let epoch = broker.heartbeat("first", 0).await.member_epoch;
+    broker.heartbeat("LOST", 0).await;
+    let later_epoch = broker.heartbeat("first", epoch).await.member_epoch;
+    broker.client.create_topic("later", 1, &[]).await;
+    let address = format!("--bootstrap-server=127.0.0.1:{}", broker.process.port);
+    let line =
+        r#"{"key":{"base64":"/wo="},"value":"value\n","headers":[{"key":"h","value":null}]}"#;
+    assert!(produce_json(&address, line.as_bytes()));
+    assert!(!produce_json(&address, br#"{"partition":1,"value":"v"}"#));
     broker.stop();
-    let has_join = |bytes: &[u8]| bytes.windows(11).any(|window| window == b"lost member");
-    let entries = location.files("entry/");
-    fs::remove_file(entries.iter().find(|(_, bytes)| has_join(bytes)).unwrap().0).unwrap();
+    let (path, mut bytes) = location.files(".wal").pop_last().unwrap();
+    let pos = bytes.windows(4).position(|window| window == b"LOST").unwrap();
+    bytes[pos] ^= 1;
+    fs::write(path, bytes).unwrap();
+    let argument = &location.argument();
 
-    assert_eq!(storage(&["repair", "--accept-data-loss", &location.argument()]).0, 0);
+    let (_, report) = storage(&["repair", "--accept-data-loss", argument]);
+
+    let quarantine = report["quarantine"].as_str().unwrap();
+    let dump = |options: &[&str]| {
+        let mut command = straum_command();
+        command.args(["storage", "dump", argument, "--quarantine", quarantine]).args(options);
+        String::from_utf8(command.output().unwrap().stdout).unwrap()
+    };
+    let summary = dump(&[]);
+    assert!(summary.contains("Z  create or change topic later\n"), "{summary}");
+    assert!(summary.ends_with("topic t, partition 0: 1 readable records\n"), "{summary}");
+    let records = dump(&["--records", "t"]);
+    assert!(records.ends_with(&format!("{}\n", &line[1..])), "{records}");
 
     let mut broker = location.start().await.unwrap();
-    let unknown = broker.heartbeat("other", other_epoch).await.error_code;
-    assert_eq!(unknown, ResponseError::UnknownMemberId.code());
-    assert!(broker.heartbeat("other", 0).await.member_epoch > other_epoch);
-    assert_eq!(broker.consume().await, Ok(records));
+    assert!(later_epoch > epoch);
+    assert_eq!(broker.heartbeat("first", epoch).await.member_epoch, epoch);
+    assert_eq!(broker.consume().await.as_ref(), Ok(&kept));
+    let address = format!("--bootstrap-server=127.0.0.1:{}", broker.process.port);
+    assert!(produce_json(&address, records.as_bytes()));
+    let lost_offset = report["lost_records"][0]["last_offset"].as_i64().unwrap();
+    let fetched = broker.client.fetch("t", lost_offset + 1).await.records;
+    assert!(fetched.ends_with(b"\xff\n\x0cvalue\n\x02\x02h\x01"), "{fetched:?}");
+}
+
+/// Produces lines of JSON to the topic `t`, and returns whether that succeeded.
+fn produce_json(bootstrap_option: &str, lines: &[u8]) -> bool {
+    let mut command = straum_command();
+    command.args(["topic", "produce", "t", "--json-input", bootstrap_option]);
+    let mut child =
+        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    child.stdin.take().unwrap().write_all(lines).unwrap();
+    child.wait().unwrap().success()
 }

@@ -230,7 +230,7 @@ fn failed_read_does_not_pass_for_a_lost_object_although_head_finds_none() {
     let s3 = FakeS3::new(move |index| Some(faults[index.min(1)]));
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let store = Store::new(Arc::new(s3.client()), "p".into(), None, runtime.handle().clone());
-    let bucket = AdminBucket(ClusterStorage::in_bucket(store));
+    let bucket = AdminBucket::from(ClusterStorage::in_bucket(store));
 
     let part = (ObjectLocation::Data { instance: 1, number: 1 }, 0..1);
     let error = bucket.read(&[part], &mut |_| ()).unwrap_err();

@@ -25,6 +25,10 @@ use tempfile::TempDir;
 
 const PLACEHOLDER: &[u8] = b"-";
 
+/// The time of a model's first write, and between two writes. A replica's clock runs on meanwhile.
+const MODEL_START_MS: u64 = 1_800_000_000_000;
+const MODEL_STEP_MS: u64 = 1_000_000;
+
 pub(super) fn format() -> RecordFormat {
     RecordFormat {
         placeholder: PLACEHOLDER.into(),
@@ -35,8 +39,6 @@ pub(super) fn format() -> RecordFormat {
             [b'a', producer] => Some((producer.into(), TransactionRole::Abort)),
             _ => None,
         },
-        topic_metadata: Vec::new(),
-        is_session_register: |_| false,
     }
 }
 
@@ -47,7 +49,7 @@ pub(super) fn topic_log(topic: u8, partition: u32) -> String {
 pub(super) fn is_named(log: &str, name: &LogName) -> bool {
     let (id, partition) = split_partition_log(log).unwrap();
     name.partition == Some(partition)
-        && [format!("t{id}"), format!("recovered-{id:032x}")].contains(&name.topic)
+        && [format!("t{id}"), format!("{id:032x}")].contains(&name.topic)
 }
 
 /// The contents of files or objects, by name.
@@ -61,13 +63,21 @@ pub(super) struct MemoryBucket {
     pub(super) reads_before_fault: AtomicI64,
     /// An entry that the next read of it does not find.
     pub(super) hidden_entry: Mutex<Option<u64>>,
-    /// The number of newest segments that the next listing omits.
-    pub(super) hidden_segments: Mutex<usize>,
     /// If set, the bucket acts as a ring of this many slots, in which every entry is corrupt.
     pub(super) corrupt_ring_entries: OnceLock<u64>,
 }
 
 impl MemoryBucket {
+    fn new(objects: Files) -> Self {
+        Self {
+            objects: Mutex::new(objects),
+            remaining_writes: i64::MAX.into(),
+            reads_before_fault: (-1).into(),
+            hidden_entry: Mutex::default(),
+            corrupt_ring_entries: OnceLock::new(),
+        }
+    }
+
     fn get(&self, location: ObjectLocation) -> io::Result<Vec<u8>> {
         let objects = self.objects.lock().unwrap();
         objects.get(&location.object_key()).cloned().ok_or(io::ErrorKind::NotFound.into())
@@ -143,7 +153,6 @@ impl Bucket for MemoryBucket {
     fn list_segments(&self) -> io::Result<Vec<(ObjectLocation, u64)>> {
         let mut listed = self.list();
         listed.retain(|(location, _)| matches!(location, ObjectLocation::Segment { .. }));
-        listed.truncate(listed.len() - std::mem::take(&mut *self.hidden_segments.lock().unwrap()));
         Ok(listed)
     }
 
@@ -189,8 +198,20 @@ impl Bucket for MemoryBucket {
         }
     }
 
-    fn copy_into(&self, location: ObjectLocation, directory: &str) -> io::Result<()> {
-        self.set(format!("{directory}/{}", location.object_key()), self.get(location).ok())
+    fn copy_into(&self, locations: &[ObjectLocation], directory: &str) -> io::Result<()> {
+        locations.iter().try_for_each(|location| match self.get(*location) {
+            Ok(bytes) => self.set(format!("{directory}/{}", location.object_key()), Some(bytes)),
+            Err(_) => Ok(()),
+        })
+    }
+
+    fn subdirectory(&self, directory: &str) -> Arc<dyn Bucket> {
+        let prefix = format!("{directory}/");
+        let objects = self.objects.lock().unwrap();
+        let below = objects
+            .iter()
+            .filter_map(|(key, bytes)| Some((key.strip_prefix(&prefix)?.into(), bytes.clone())));
+        Arc::new(Self::new(below.collect()))
     }
 
     fn delete(&self, location: ObjectLocation) -> io::Result<()> {
@@ -217,16 +238,7 @@ fn read_files(dir: &Path, prefix: &str, files: &mut Files) {
 impl Location {
     pub(super) fn new(is_bucket: bool, files: &Files) -> Self {
         if is_bucket {
-            let objects = Mutex::new(files.clone());
-            let remaining_writes = i64::MAX.into();
-            return Self::Bucket(Arc::new(MemoryBucket {
-                objects,
-                remaining_writes,
-                reads_before_fault: (-1).into(),
-                hidden_entry: Mutex::default(),
-                hidden_segments: Mutex::default(),
-                corrupt_ring_entries: OnceLock::new(),
-            }));
+            return Self::Bucket(Arc::new(MemoryBucket::new(files.clone())));
         }
         // Thousands of fsyncs are much faster in memory.
         let location =
@@ -250,6 +262,19 @@ impl Location {
     pub(super) fn fail_after_writes(&self, writes: i64) {
         let Self::Bucket(bucket) = self else { unreachable!() };
         bucket.remaining_writes.store(writes, Ordering::Relaxed);
+    }
+
+    /// Returns whether a write has failed because of [`fail_after_writes`](Self::fail_after_writes).
+    pub(super) fn has_failed_a_write(&self) -> bool {
+        let Self::Bucket(bucket) = self else { unreachable!() };
+        bucket.remaining_writes.load(Ordering::Relaxed) < 0
+    }
+
+    /// Returns another location with the same files, other than those in a quarantine.
+    pub(super) fn duplicate(&self) -> Self {
+        let mut files = self.files();
+        files.retain(|name, _| !name.starts_with("quarantine/"));
+        Self::new(self.is_bucket(), &files)
     }
 
     pub(super) fn files(&self) -> Files {
@@ -277,7 +302,7 @@ impl Location {
             let options = Options::default().segment_bytes(2_048).create(creates);
             return options
                 .open(self.dir())
-                .map(|(engine, _)| Journal::Disk(Box::new(engine)))
+                .map(|(engine, _)| Journal::new(Backend::Disk(Box::new(engine))))
                 .map_err(|error| error.to_string());
         };
         let objects = ObjectStorageSettings {
@@ -316,7 +341,7 @@ impl Location {
         for object in cluster.replica.newest_data_objects() {
             bucket.get(object).map_err(|error| error.to_string())?;
         }
-        Ok(Journal::Cluster(Box::new(cluster)))
+        Ok(Journal::new(Backend::Cluster(Box::new(cluster))))
     }
 }
 
@@ -365,16 +390,23 @@ impl ClusterJournal {
     }
 }
 
-pub(super) enum Journal {
+pub(super) enum Backend {
     Disk(Box<Engine>),
     Cluster(Box<ClusterJournal>),
+}
+
+pub(super) struct Journal {
+    pub(super) backend: Backend,
+    /// What readers observed after each write, by the time of its entry. Only if this is set, each
+    /// write gets a time of its own and is recorded.
+    pub(super) model: Option<BTreeMap<u64, Contents>>,
 }
 
 /// A log's name and an offset.
 pub(super) type Key = (String, u64);
 
 /// What the readers of a journal observe.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Contents {
     /// The readable payloads, without placeholders.
     pub(super) payloads: BTreeMap<Key, Vec<u8>>,
@@ -417,10 +449,14 @@ impl Contents {
 }
 
 impl Journal {
+    fn new(backend: Backend) -> Self {
+        Self { backend, model: None }
+    }
+
     pub(super) fn engine(&self) -> &Engine {
-        match self {
-            Self::Disk(engine) => engine,
-            Self::Cluster(cluster) => cluster.replica.engine(),
+        match &self.backend {
+            Backend::Disk(engine) => engine,
+            Backend::Cluster(cluster) => cluster.replica.engine(),
         }
     }
 
@@ -435,29 +471,33 @@ impl Journal {
         for command in commands {
             batch.push(command);
         }
-        match self {
-            Self::Disk(engine) => loop {
-                let outcomes = engine.write(&batch);
+        let Some(model) = &self.model else { return self.write_batch(&batch) };
+        let time_ms = MODEL_START_MS + MODEL_STEP_MS * model.len() as u64;
+        match &mut self.backend {
+            Backend::Disk(engine) => engine.set_time(Now { time_ms, ..system::now() }),
+            Backend::Cluster(cluster) => cluster.replica.set_time(cluster.now_ns, time_ms),
+        }
+        let outcomes = self.write_batch(&batch);
+        let contents = self.contents();
+        self.model.get_or_insert_default().insert(time_ms, contents);
+        outcomes
+    }
+
+    fn write_batch(&mut self, batch: &WriteBatch) -> Result<Vec<Outcome>, String> {
+        match &mut self.backend {
+            Backend::Disk(engine) => loop {
+                let outcomes = engine.write(batch);
                 engine.sync(Now { time_ms: engine.time_ms(), ..system::now() }).unwrap();
                 // A compaction is rejected while a segment is being sorted.
                 if !matches!(outcomes, Err(Rejection::Busy)) {
                     break Ok(outcomes.unwrap());
                 }
             },
-            Self::Cluster(cluster) => {
-                cluster.replica.propose(cluster.now_ns, 1, &batch).unwrap();
+            Backend::Cluster(cluster) => {
+                cluster.replica.propose(cluster.now_ns, 1, batch).unwrap();
                 cluster.run()
             }
         }
-    }
-
-    /// Writes several write batches as one entry of a cluster journal.
-    pub(super) fn write_batches(&mut self, batches: impl Iterator<Item = WriteBatch>) {
-        let Self::Cluster(cluster) = self else { unreachable!() };
-        for (token, batch) in (1..).zip(batches) {
-            cluster.replica.propose(cluster.now_ns, token, &batch).unwrap();
-        }
-        cluster.run().unwrap();
     }
 
     pub(super) fn append(&mut self, log: &str, payload: &[u8]) -> u64 {
@@ -488,7 +528,7 @@ impl Journal {
 
     /// Runs the next rewrite of a cluster journal.
     pub(super) fn rewrite_segment(&mut self) {
-        if let Self::Cluster(cluster) = self
+        if let Backend::Cluster(cluster) = &mut self.backend
             && let Some(rewritten) =
                 cluster.replica.next_rewrite().and_then(|job| job.run().unwrap())
         {
@@ -498,7 +538,7 @@ impl Journal {
     }
 
     pub(super) fn collect_garbage(&mut self) {
-        let Self::Cluster(cluster) = self else { unreachable!() };
+        let Backend::Cluster(cluster) = &mut self.backend else { unreachable!() };
         let objects: Vec<_> =
             cluster.bucket.list().into_iter().map(|(location, _)| location).collect();
         for _ in 0..3 {
@@ -535,35 +575,33 @@ impl Journal {
 
     /// Lets a directory finish sorting and rewriting its segments.
     pub(super) fn finish_maintenance(&mut self) {
-        while let Self::Disk(engine) = self
+        while let Backend::Disk(engine) = &mut self.backend
             && engine.has_pending_maintenance()
         {
-            engine.sync(system::now()).unwrap();
+            engine.sync(Now { time_ms: engine.time_ms(), ..system::now() }).unwrap();
         }
+    }
+
+    /// Returns the position after a cluster journal's newest listed snapshot.
+    pub(super) fn snapshot_end(&self) -> Option<u64> {
+        let Backend::Cluster(cluster) = &self.backend else { unreachable!() };
+        cluster.replica.newest_snapshot().map(|(_, end)| end.position)
     }
 
     /// Returns the keys of a cluster journal's listed segments.
     pub(super) fn listed_segments(&self) -> Vec<String> {
-        let Self::Cluster(cluster) = self else { unreachable!() };
+        let Backend::Cluster(cluster) = &self.backend else { unreachable!() };
         cluster.replica.listed_segments().map(ObjectLocation::object_key).collect()
-    }
-
-    /// Lets a replica take over the segment uploads that it has left to another instance.
-    pub(super) fn wait_a_minute(&mut self) {
-        let Self::Cluster(cluster) = self else { unreachable!() };
-        cluster.now_ns += 60_000_000_000;
-        cluster.replica.handle_timeout(cluster.now_ns);
-        cluster.run().unwrap();
     }
 
     /// Writes what a broker writes at a clean shutdown.
     pub(super) fn shut_down(&mut self) {
-        match self {
-            Self::Disk(engine) => {
+        match &mut self.backend {
+            Backend::Disk(engine) => {
                 engine.mark_shutdown();
-                engine.sync(system::now()).unwrap();
+                engine.sync(Now { time_ms: engine.time_ms(), ..system::now() }).unwrap();
             }
-            Self::Cluster(_) => {
+            Backend::Cluster(_) => {
                 _ = self.write(&[Command::SetRegister { name: "broker/1", value: None }]);
             }
         }
@@ -631,6 +669,7 @@ impl Journal {
         contents
             .metadata
             .extend(engine.transactions().map(|(id, state)| format!("{id} {state:?}")));
+        contents.metadata.push(format!("{:?}", crate::shares::observe(engine)));
         contents
     }
 }
@@ -799,9 +838,9 @@ impl Workload {
     /// Appends a few payloads. Their sizes change in phases, so that some WAL segments are retained
     /// and some payloads go to data objects.
     fn produce(&mut self, journal: &mut Journal) -> u64 {
-        let padding = match (self.entries / 12 % 2, &*journal) {
-            (1, Journal::Disk(_)) => 100,
-            (1, Journal::Cluster(_)) if self.entries.is_multiple_of(3) => 33_000,
+        let padding = match (self.entries / 12 % 2, &journal.backend) {
+            (1, Backend::Disk(_)) => 100,
+            (1, Backend::Cluster(_)) if self.entries.is_multiple_of(3) => 33_000,
             _ => 4,
         };
         let mut appends = Vec::new();

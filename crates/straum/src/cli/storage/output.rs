@@ -3,26 +3,67 @@
 use std::fmt::Display;
 use std::io::{self, Write};
 use std::ops::Range;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
-use straum_engine::admin::{CopyReport, DumpItem, LogName, Report};
+use straum_engine::admin::{
+    CommandSummary, CopyReport, DumpItem, LogName, Loss, Quarantine, Report, Rollback,
+};
+
+/// The end of the year 9999, after which RFC 3339 has no times.
+const MAX_FORMATTED_TIME_MS: u64 = 253_402_300_799_999;
 
 pub(super) struct Printer<W> {
     pub(super) out: W,
     pub(super) is_json: bool,
 }
 
-fn format_range(range: &Range<u64>) -> String {
+pub(super) fn format_range(range: &Range<u64>) -> String {
     match range.end.saturating_sub(1) {
         last if last <= range.start => range.start.to_string(),
         last => format!("{} to {last}", range.start),
     }
 }
 
+/// Formats Unix milliseconds as in RFC 3339.
+pub(super) fn format_time(time_ms: u64) -> String {
+    let time = UNIX_EPOCH + Duration::from_millis(time_ms.min(MAX_FORMATTED_TIME_MS));
+    humantime::format_rfc3339_millis(time).to_string()
+}
+
+pub(super) fn format_log(log: &LogName) -> String {
+    match log.partition {
+        Some(partition) => format!("topic {}, partition {partition}", log.topic),
+        None => format!("topic {}", log.topic),
+    }
+}
+
+fn rollback_json(rollback: &Rollback) -> Value {
+    let log_ends = rollback.log_ends.iter();
+    let first_lost_offsets =
+        log_ends.map(|(log, end)| with_log(json!({ "offset": end }), Some(log)));
+    json!({
+        "position": rollback.position,
+        "time_ms": (rollback.position > 0).then_some(rollback.time_ms),
+        "is_extent_known": rollback.is_extent_known,
+        "first_lost_offsets": first_lost_offsets.collect::<Value>(),
+        "may_have_forked": rollback.may_have_forked,
+        "open_transactions": rollback.open_transactions,
+    })
+}
+
+pub(super) fn command_json(command: &CommandSummary<'_>) -> Value {
+    let CommandSummary { kind, log, name, fields } = command;
+    let mut object = with_log(json!({ "command": kind, "name": name }), log.as_ref());
+    for (field, value) in fields {
+        object[field] = json!(value);
+    }
+    object
+}
+
 /// Adds the fields that name a log to an object.
-fn with_log(mut object: Value, log: Option<&LogName>) -> Value {
+pub(super) fn with_log(mut object: Value, log: Option<&LogName>) -> Value {
     if let Some(LogName { topic, partition, hidden }) = log {
         object["topic"] = json!(topic);
         object["partition"] = json!(partition);
@@ -35,7 +76,7 @@ fn offsets_json(offsets: &Range<u64>) -> Value {
     json!({ "first_offset": offsets.start, "last_offset": offsets.end.saturating_sub(1) })
 }
 
-fn positions_json(positions: &Range<u64>) -> Value {
+pub(super) fn positions_json(positions: &Range<u64>) -> Value {
     json!({ "first_position": positions.start, "last_position": positions.end.saturating_sub(1) })
 }
 
@@ -48,145 +89,119 @@ impl<W: Write> Printer<W> {
         }
     }
 
-    /// Prints the findings. `quarantine` is given if they have been repaired.
+    /// Prints the result of `verify` or `repair`. If the damage has been repaired, its `quarantine`
+    /// is given, and the [findings](Self::findings) have been printed as text already.
     pub(super) fn report(
         &mut self,
         location: &str,
         report: &Report,
-        quarantine: Option<&str>,
+        quarantine: Option<Quarantine>,
     ) -> io::Result<()> {
-        let Report {
-            damage,
-            losses,
-            lost_entries,
-            has_unknown_losses,
-            may_have_forked,
-            may_lack_compacted_records,
-            compactions,
-            doubtful_deletions,
-            recovered_topics,
-            size_bytes,
-        } = report;
-        let out = &mut self.out;
+        let Report { damage, losses, rollback, size_bytes } = report;
         if self.is_json {
             let damage = damage
                 .iter()
                 .map(|damage| json!({ "file": damage.file, "problem": damage.problem }));
-            let [losses, compactions] = [losses, compactions].map(|ranges| {
-                ranges.iter().map(|(log, offsets)| with_log(offsets_json(offsets), Some(log)))
-            });
+            let losses =
+                losses.iter().map(|loss| with_log(offsets_json(&loss.offsets), Some(&loss.log)));
             let object = json!({
                 "damage": damage.collect::<Value>(),
                 "lost_records": losses.collect::<Value>(),
-                "compacted_records": compactions.collect::<Value>(),
-                "lost_entries": lost_entries.iter().map(positions_json).collect::<Value>(),
-                "has_unknown_losses": has_unknown_losses,
-                "may_have_forked": may_have_forked,
-                "may_lack_compacted_records": may_lack_compacted_records,
-                "doubtful_deletions": doubtful_deletions,
-                "recovered_topics": recovered_topics,
+                "has_unknown_losses": rollback.as_ref().is_some_and(|it| !it.is_extent_known),
+                "last_intact_point": rollback.as_ref().map(rollback_json),
                 "size_bytes": size_bytes,
                 "is_repaired": quarantine.is_some(),
-                "quarantine": quarantine,
+                "quarantine": quarantine.map(|quarantine| quarantine.to_string()),
             });
-            return writeln!(out, "{object}");
+            return writeln!(self.out, "{object}");
         }
         if damage.is_empty() {
-            return writeln!(
-                out,
-                "{location} is intact: verified {} of records",
-                HumanBytes(*size_bytes)
-            );
+            let size = HumanBytes(*size_bytes);
+            return writeln!(self.out, "{location} is intact: verified {size} of records");
         }
-        if quarantine.is_none() {
+
+        let dump_options = if let Some(quarantine) = quarantine {
+            writeln!(
+                self.out,
+                "Repaired. The replaced files are under {quarantine} in {location}"
+            )?;
+            format!("--quarantine {quarantine}")
+        } else {
             self.findings(report)?;
-        }
-        let out = &mut self.out;
-        match quarantine {
-            Some(quarantine) => {
-                writeln!(out, "Repaired. The replaced files are under {quarantine} in {location}")
-            }
-            None => writeln!(
-                out,
+            writeln!(
+                self.out,
                 "Nothing was changed. Restore a backup, or stop all brokers and run `straum \
                  storage repair --accept-data-loss` on the same location"
-            ),
+            )?;
+            "--lost".into()
+        };
+        if rollback.is_some() {
+            writeln!(
+                self.out,
+                "To see what followed the last intact point, run `straum storage dump \
+                 {dump_options}` on the same location"
+            )?;
         }
+        Ok(())
     }
 
     /// Prints the damage and the losses as text.
     pub(super) fn findings(&mut self, report: &Report) -> io::Result<()> {
-        let Report { damage, losses, lost_entries, has_unknown_losses, recovered_topics, .. } =
-            report;
+        let Report { damage, losses, rollback, .. } = report;
         let out = &mut self.out;
         writeln!(out, "Missing or corrupt:")?;
         damage.iter().try_for_each(|damage| writeln!(out, "  {damage}"))?;
-        writeln!(out, "Lost records:")?;
-        let compacted = report.compactions.iter().map(|loss| (loss, "what compaction deletes of "));
-        let losses: Vec<_> = losses.iter().map(|loss| (loss, "")).chain(compacted).collect();
-        for ((log, offsets), part) in &losses {
-            let partition = log
-                .partition
-                .map(|partition| format!(", partition {partition}"))
-                .unwrap_or_default();
+
+        writeln!(out, "Last intact point:")?;
+        match rollback {
+            None => writeln!(out, "  the end of the journal, so no metadata is lost")?,
+            Some(Rollback { position: 0, .. }) => writeln!(
+                out,
+                "  none. A repair leaves an EMPTY cluster, without topics, users or ACLs"
+            )?,
+            Some(Rollback { position, time_ms, .. }) => writeln!(
+                out,
+                "  {}, before journal entry {position}. A repair returns topics, configs, users, \
+                 ACLs, offsets and transactions to that point",
+                format_time(*time_ms)
+            )?,
+        }
+
+        let open_ended = rollback.as_ref().filter(|rollback| !rollback.is_extent_known);
+        if !losses.is_empty() || open_ended.is_none() {
+            writeln!(out, "Lost records:{}", if losses.is_empty() { "\n  none" } else { "" })?;
+        }
+        for Loss { log, offsets } in losses {
             let noun = if offsets.end - offsets.start > 1 { "offsets" } else { "offset" };
-            let offsets = format_range(offsets);
-            writeln!(out, "  topic {}{partition}: {part}{noun} {offsets}", log.topic)?;
+            writeln!(out, "  {}: {noun} {}", format_log(log), format_range(offsets))?;
         }
-        for topic in &report.doubtful_deletions {
+        if let Some(rollback) = open_ended {
             writeln!(
                 out,
-                "  topic {topic}: possibly records whose deletion or compaction was rejected \
-                 because of a lost entry"
+                "Possibly lost records, of which nothing survives; their offsets may be assigned again:"
             )?;
-        }
-        if report.may_lack_compacted_records {
-            writeln!(out, "  possibly the already compacted records of any compacted topic")?;
-        }
-        if report.may_have_forked {
-            writeln!(
-                out,
-                "  if the journal has forked, all that one of its histories acknowledged since; \
-                 those offsets may hold other records"
-            )?;
-        }
-        if *has_unknown_losses {
-            writeln!(
-                out,
-                "  possibly the newest records of any partition; no evidence of them survives, so \
-                 their offsets may be assigned again"
-            )?;
-        } else if losses.is_empty()
-            && report.doubtful_deletions.is_empty()
-            && !report.may_lack_compacted_records
-            && !report.may_have_forked
-        {
-            writeln!(out, "  none")?;
-        }
-        if !lost_entries.is_empty() || *has_unknown_losses {
-            writeln!(out, "Lost metadata:")?;
-            let entries: Vec<_> = lost_entries.iter().map(format_range).collect();
-            let entries = if entries.is_empty() {
-                "the newest journal entries".into()
-            } else {
-                format!("the lost journal entries (at position {})", entries.join(", "))
-            };
-            writeln!(
-                out,
-                "  any changes that {entries} made to topics, configs, users, ACLs, start offsets, \
-                 committed offsets, share groups and transactions"
-            )?;
-            writeln!(out, "  any later changes that depended on those")?;
-            if report.may_have_forked {
-                writeln!(out, "  if the journal has forked, the changes of one of its histories")?;
+            for (log, end) in &rollback.log_ends {
+                writeln!(out, "  {}: from offset {end} on", format_log(log))?;
             }
+            writeln!(out, "  all records of topics that were created after that point")?;
         }
-        for topic in recovered_topics {
+
+        let Some(Rollback { may_have_forked, open_transactions, .. }) = rollback else {
+            return Ok(());
+        };
+        if *may_have_forked {
             writeln!(
                 out,
-                "  the name of one topic, and possibly its configs; its records are kept in the \
-                 topic {topic}"
+                "If the journal has forked, all that one of its histories acknowledged since is \
+                 lost too; those offsets may hold other records"
             )?;
+        }
+        if !open_transactions.is_empty() {
+            writeln!(
+                out,
+                "Transactions that are open at that point, and abort even if they committed later:"
+            )?;
+            open_transactions.iter().try_for_each(|id| writeln!(out, "  {id:?}"))?;
         }
         Ok(())
     }
@@ -235,7 +250,10 @@ impl<W: Write> Printer<W> {
                 "entry {position} in {file}: time_ms={time_ms} checksum={checksum:08x} \
                  previous={previous_checksum:08x}"
             ),
-            DumpItem::Command { kind, log, name, fields } => {
+            DumpItem::IntactEnd => {
+                writeln!(out, "last intact point: a repair gives up what follows")
+            }
+            DumpItem::Command(CommandSummary { kind, log, name, fields }) => {
                 write!(out, "  {kind}")?;
                 name.map_or(Ok(()), |name| write!(out, " {name:?}"))?;
                 log.as_ref().map_or(Ok(()), |log| write!(out, " {log}"))?;
@@ -270,13 +288,8 @@ fn dump_item_json(item: &DumpItem<'_>) -> Value {
                 "previous_checksum": previous_checksum,
             }),
         ),
-        DumpItem::Command { kind, log, name, fields } => {
-            let mut object = with_log(json!({ "command": kind, "name": name }), log.as_ref());
-            for (field, value) in fields {
-                object[field] = json!(value);
-            }
-            ("command", object)
-        }
+        DumpItem::Command(command) => ("command", command_json(command)),
+        DumpItem::IntactEnd => ("last_intact_point", json!({})),
         DumpItem::Damage(damage) => {
             ("damage", json!({ "file": damage.file, "problem": damage.problem }))
         }

@@ -1,0 +1,165 @@
+//! What the storage shows of the journal beyond its last intact point: how far it reached, and
+//! which offsets it assigned. Nothing here applies a command, or depends on what one does.
+//!
+//! | Evidence | Shows |
+//! |---|---|
+//! | A row of a sorted segment | The end of its log after all entries of the segment |
+//! | The effects in an entry | The end of each log that the entry before it extended |
+//! | An entry whose successor has no effects | At most how many offsets it appended |
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::mem;
+use std::ops::Range;
+
+use super::entries::{commands, is_empty};
+use super::{TopicNames, is_hidden};
+use crate::command::partition_log::partition_log;
+use crate::objects::PayloadPointer;
+use crate::objects::location::ObjectLocation;
+use crate::offset::{MAX_OFFSET, Offset, Position};
+use crate::predecessor::{EntryEffects, log_name_crc};
+use crate::replica::format::Entry;
+use crate::sorted::file::NamedRow;
+use crate::state::State;
+use crate::state::log::Log;
+
+/// How far a log has grown.
+#[derive(Clone, Copy, Debug, Default)]
+struct Growth {
+    /// The highest end that was recorded, or 0.
+    recorded_end: Offset,
+    /// The most offsets that entries may have appended since.
+    unrecorded_offsets: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct LaterHistory {
+    /// A position that the journal is known to have reached.
+    pub(super) reached: Position,
+    /// Whether the journal may have continued beyond `reached`, or beyond the point.
+    pub(super) has_open_end: bool,
+    /// Rows account for the offsets of all entries before this position.
+    rows_end: Position,
+    /// The positions of the latest unbroken run of entries whose offsets are accounted for.
+    accounted: Range<Position>,
+    /// The positions of the intact entries.
+    pub(super) entries: Vec<Position>,
+    /// Whether any of those entries has a command.
+    pub(super) has_commands: bool,
+    /// The data objects that the entries and the segments refer to.
+    pub(super) data_objects: BTreeSet<ObjectLocation>,
+    /// The topics that the entries and the segments define.
+    pub(super) topics: TopicNames,
+    /// By the checksum of the log's name, which is all that effects hold.
+    growth: HashMap<u32, Growth>,
+    /// The most offsets that the last entry appended to each log, by the same checksum.
+    last_appends: HashMap<u32, u64>,
+    /// The logs that the entries and the segments name.
+    logs: BTreeSet<String>,
+}
+
+impl LaterHistory {
+    pub(super) fn reach(&mut self, position: Position) {
+        self.reached = self.reached.max(position);
+    }
+
+    /// Returns whether the journal had continued beyond `point`, or may have.
+    pub(super) fn exists(&self, point: Position) -> bool {
+        self.reached > point || self.has_open_end
+    }
+
+    /// Returns whether every offset that was assigned after `point` is accounted for.
+    pub(super) fn is_extent_known(&self, point: Position) -> bool {
+        let rows_end = self.rows_end.max(point);
+        let end = if self.accounted.start <= rows_end { self.accounted.end } else { 0 };
+        !self.has_open_end && end.max(rows_end) >= self.reached
+    }
+
+    /// Adds the next intact entry.
+    pub(super) fn add_entry(&mut self, position: Position, entry: &Entry<'_>) {
+        let effects = EntryEffects::decode(entry.predecessor.effects);
+        let accounts_from = position.saturating_sub(effects.is_some().into());
+        if accounts_from > self.accounted.end {
+            self.accounted.start = accounts_from;
+        }
+        if effects.is_some() && self.entries.last().is_some_and(|last| last + 1 == position) {
+            self.last_appends.clear();
+        }
+        self.count_last_appends();
+        for end in effects.into_iter().flat_map(|effects| effects.log_ends) {
+            self.record_end(end.name_crc, end.next_offset);
+        }
+        self.reach(position + 1);
+        self.entries.push(position);
+        self.has_commands |= !is_empty(entry);
+
+        let mut control_records = 0;
+        for command in commands(entry) {
+            self.topics.add_topic_of(&command);
+            control_records += u64::from(command.may_append_control_records());
+            let Some(append) = command.as_append() else { continue };
+            self.add_log(append.log);
+            let offsets = self.last_appends.entry(log_name_crc(append.log)).or_default();
+            *offsets += u64::from(append.count) + control_records;
+            if command.payload_size_in_object().is_some() {
+                let pointer = PayloadPointer::decode(append.payload);
+                self.data_objects.extend(pointer.map(|pointer| pointer.object_location()));
+            }
+        }
+        // Only the next entry shows which logs the control records went to.
+        self.accounted.end = position + u64::from(control_records == 0);
+    }
+
+    /// Adds a row of a segment that ends after the point.
+    pub(super) fn add_row(&mut self, row: &NamedRow) {
+        self.add_log(&row.name);
+        let growth = self.growth.entry(log_name_crc(&row.name)).or_default();
+        growth.recorded_end = growth.recorded_end.max(row.log.summary.next_offset);
+    }
+
+    /// Records that the rows so far show the end of every log at `position`.
+    pub(super) fn account_for(&mut self, position: Position) {
+        self.rows_end = self.rows_end.max(position);
+    }
+
+    fn add_log(&mut self, name: &str) {
+        if !self.logs.contains(name) {
+            self.logs.insert(name.into());
+        }
+    }
+
+    fn record_end(&mut self, name_crc: u32, end: Offset) {
+        let growth = self.growth.entry(name_crc).or_default();
+        if end >= growth.recorded_end {
+            *growth = Growth { recorded_end: end, unrecorded_offsets: 0 };
+        }
+    }
+
+    fn count_last_appends(&mut self) {
+        for (name_crc, offsets) in mem::take(&mut self.last_appends) {
+            self.growth.entry(name_crc).or_default().unrecorded_offsets += offsets;
+        }
+    }
+
+    /// Returns an end for each log that has grown beyond its end in `state`. No offset from that
+    /// end on is known to have been assigned. Hidden logs are omitted.
+    pub(super) fn log_ends(&mut self, state: &State) -> BTreeMap<String, Offset> {
+        self.count_last_appends();
+        let existing = state.logs.iter().map(|(name, _)| name.to_owned());
+        let names = partition_logs(state).chain(existing).chain(self.logs.iter().cloned());
+        let grown = names.filter(|name| !is_hidden(name)).filter_map(|name| {
+            let growth = self.growth.get(&log_name_crc(&name))?;
+            let intact_end = state.logs.get(&name).map_or(0, Log::next_offset);
+            let end = growth.recorded_end.max(intact_end).saturating_add(growth.unrecorded_offsets);
+            (end > intact_end).then_some((name, end.min(MAX_OFFSET)))
+        });
+        grown.collect()
+    }
+}
+
+/// Returns the log names of all partitions, including those that have no payloads yet.
+pub(super) fn partition_logs(state: &State) -> impl Iterator<Item = String> {
+    state.topics().flat_map(|(_, topic)| {
+        (0..topic.partitions).map(move |partition| partition_log(topic.id, partition))
+    })
+}
