@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -349,6 +349,39 @@ async fn repair_undoes_later_changes_and_their_records_can_be_produced_again() {
     let lost_offset = report["lost_records"][0]["last_offset"].as_i64().unwrap();
     let fetched = broker.client.fetch("t", lost_offset + 1).await.records;
     assert!(fetched.ends_with(b"\xff\n\x0cvalue\n\x02\x02h\x01"), "{fetched:?}");
+}
+
+/// The archive has a directory and a bucket. In each, 0.2.0 has repaired the loss of the entry with
+/// the second of three records, and has kept the third.
+#[tokio::test]
+#[ignore = "slow"]
+async fn storage_that_an_earlier_release_has_repaired_is_served_copied_and_repaired() {
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/repaired-by-0.2.0.tar.gz");
+    let expected = Records::from([(0, "value before".into()), (2, "value after".into())]);
+    for (member, kind) in [("directory", ".sorted"), ("bucket", "segment/")] {
+        let [intact, corrupt] = [(); 2].map(|()| {
+            let location = Location::new(member == "bucket");
+            let mut tar = Command::new("tar");
+            tar.current_dir(&location.dir).args([
+                "--strip-components=1",
+                "-xzmof",
+                archive,
+                member,
+            ]);
+            assert!(tar.status().unwrap().success());
+            location
+        });
+        let backup = Location::new(false);
+        assert_eq!(storage(&["verify", &intact.argument()]).0, 0);
+        assert_eq!(storage(&["copy", &intact.argument(), &backup.argument()]).0, 0);
+        let (newest, _) = corrupt.files(kind).pop_last().unwrap();
+        fs::write(newest, "corrupt").unwrap();
+        assert_eq!(storage(&["repair", "--accept-data-loss", &corrupt.argument()]).0, 0);
+
+        for location in [intact, backup, corrupt] {
+            assert_eq!(location.start().await.unwrap().consume().await.as_ref(), Ok(&expected));
+        }
+    }
 }
 
 /// Produces lines of JSON to the topic `t`, and returns whether that succeeded.
