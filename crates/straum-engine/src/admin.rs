@@ -111,6 +111,8 @@ pub struct Rollback {
     /// Whether the storage shows every offset that was assigned after the point. Otherwise any log
     /// may have lost more than [`Report::losses`] lists, and such offsets are assigned again.
     pub is_extent_known: bool,
+    /// Whether any entries or segments survive beyond the point, for [`dump_lost`] to read.
+    pub has_remains: bool,
     /// The next offset of every partition at the point, which is the first that it can have lost.
     pub log_ends: Vec<(LogName, Offset)>,
     /// Whether the journal may have had two histories, of which a repair keeps one. Both may have

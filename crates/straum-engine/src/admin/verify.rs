@@ -128,6 +128,7 @@ impl Assessment {
             position: end.position,
             time_ms: state.time_ms,
             is_extent_known: later.is_extent_known(end.position),
+            has_remains: later.reached > end.position,
             log_ends: log_ends.collect(),
             may_have_forked: *is_halted || has_fork,
             open_transactions: state.open_transactions.iter().map(ToString::to_string).collect(),

@@ -135,7 +135,7 @@ impl<W: Write> Printer<W> {
             )?;
             "--lost".into()
         };
-        if rollback.is_some() {
+        if rollback.as_ref().is_some_and(|rollback| rollback.has_remains) {
             writeln!(
                 self.out,
                 "To see what followed the last intact point, run `straum storage dump \
