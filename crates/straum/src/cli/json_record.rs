@@ -45,46 +45,60 @@ pub(super) struct JsonHeader {
     pub(super) value: Option<Vec<u8>>,
 }
 
+/// What is wrong with a line of JSON. Each message continues a sentence such as "line 3 …".
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InvalidJsonRecord {
+    #[error("is not JSON: {0}")]
+    Syntax(#[from] serde_json::Error),
+    #[error(r#"is not an object with the field "value""#)]
+    MissingValue,
+    #[error("has a partition that is not a number")]
+    Partition,
+    #[error("has headers that are not a list")]
+    Headers,
+    #[error("has a header without a key")]
+    MissingHeaderKey,
+    #[error(r#"has a key or value other than null, a string or {{"base64": …}}"#)]
+    Bytes,
+}
+
 impl JsonRecord {
-    /// Parses a line, or returns what is wrong with it, as a predicate. Only `value` is required,
-    /// so that no other JSON passes for a tombstone. Unknown fields are ignored.
-    pub(super) fn parse(line: &[u8]) -> Result<Self, String> {
-        let object: Value =
-            serde_json::from_slice(line).map_err(|error| format!("is not JSON: {error}"))?;
-        let value = object.get("value").ok_or(r#"is not an object with the field "value""#)?;
+    /// Parses a line. The field `value` is required, so that no other JSON passes for a tombstone.
+    /// The other fields are optional, and unknown ones are ignored.
+    pub(super) fn parse(line: &[u8]) -> Result<Self, InvalidJsonRecord> {
+        let object: Value = serde_json::from_slice(line)?;
+        let value = object.get("value").ok_or(InvalidJsonRecord::MissingValue)?;
         let partition = match &object["partition"] {
             Value::Null => None,
             number => {
                 let number = number.as_i64().and_then(|number| i32::try_from(number).ok());
-                Some(number.ok_or("has a partition that is not a number")?)
+                Some(number.ok_or(InvalidJsonRecord::Partition)?)
             }
         };
         let headers = match &object["headers"] {
             Value::Null => &[][..],
-            headers => headers.as_array().ok_or("has headers that are not a list")?,
+            headers => headers.as_array().ok_or(InvalidJsonRecord::Headers)?,
         };
         let parse_header = |header: &Value| {
-            let key = parse_bytes(&header["key"])?.ok_or("has a header without a key")?;
+            let key = parse_bytes(&header["key"])?.ok_or(InvalidJsonRecord::MissingHeaderKey)?;
             Ok(JsonHeader { key, value: parse_bytes(&header["value"])? })
         };
         Ok(Self {
             partition,
             key: parse_bytes(&object["key"])?,
             value: parse_bytes(value)?,
-            headers: headers.iter().map(parse_header).collect::<Result<_, &str>>()?,
+            headers: headers.iter().map(parse_header).collect::<Result<_, InvalidJsonRecord>>()?,
         })
     }
 }
 
-fn parse_bytes(field: &Value) -> Result<Option<Vec<u8>>, &'static str> {
+fn parse_bytes(field: &Value) -> Result<Option<Vec<u8>>, InvalidJsonRecord> {
     match field {
         Value::Null => Ok(None),
         Value::String(text) => Ok(Some(text.as_bytes().into())),
         object => {
             let bytes = object["base64"].as_str().and_then(|text| STANDARD.decode(text).ok());
-            bytes
-                .map(Some)
-                .ok_or(r#"has a key or value other than null, a string or {"base64": …}"#)
+            bytes.map(Some).ok_or(InvalidJsonRecord::Bytes)
         }
     }
 }
@@ -103,8 +117,8 @@ mod tests {
         let headers = vec![JsonHeader { key: b"name\n".into(), value: None }];
         let value = Some(b"\xff\n".into());
         assert_eq!(
-            JsonRecord::parse(&line),
-            Ok(JsonRecord { partition: Some(2), key: None, value, headers })
+            JsonRecord::parse(&line).unwrap(),
+            JsonRecord { partition: Some(2), key: None, value, headers }
         );
     }
 

@@ -1,16 +1,16 @@
 //! `straum topic produce`: produces a record for each line of stdin.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
-use straum_protocol::record_content::RecordHeader;
 
 use clap::builder::NonEmptyStringValueParser;
 use serde_json::json;
 use straum_client::Client;
 use straum_client::producer::{NewRecord, Producer};
+use straum_protocol::record_content::RecordHeader;
 
 use super::output::{Output, count, is_interactive};
 use super::{AdminError, Result, values};
-use crate::cli::json_record::JsonRecord;
+use crate::cli::json_record::{InvalidJsonRecord, JsonRecord};
 
 /// The amount of input that is produced at a time if it is available at once, in bytes.
 const CHUNK_BYTES: usize = 1024 * 1024;
@@ -49,6 +49,19 @@ pub struct ProduceArgs {
     /// new timestamps.
     #[arg(long, conflicts_with_all = ["key", "key_separator", "header", "tombstones"])]
     json_input: bool,
+}
+
+/// What is wrong with a line of input. Each message continues a sentence such as "line 3 …".
+#[derive(Debug, thiserror::Error)]
+enum InvalidLine {
+    #[error("is longer than 100 MiB")]
+    TooLong,
+    #[error("has no key separator")]
+    MissingKeySeparator,
+    #[error("names partition {0}, which does not exist")]
+    UnknownPartition(i32),
+    #[error(transparent)]
+    Json(#[from] InvalidJsonRecord),
 }
 
 impl ProduceArgs {
@@ -104,15 +117,15 @@ impl ProduceArgs {
         Ok(())
     }
 
-    /// Buffers the record in a line, or returns what is wrong with the line.
+    /// Buffers the record in a line.
     fn push_line(
         &self,
         line: &[u8],
         headers: &[RecordHeader<'_>],
         producer: &mut Producer,
-    ) -> std::result::Result<(), String> {
+    ) -> std::result::Result<(), InvalidLine> {
         if line.len() as u64 == MAX_LINE_BYTES {
-            return Err("is longer than 100 MiB".into());
+            return Err(InvalidLine::TooLong);
         }
         let line = line.strip_suffix(b"\r\n").or(line.strip_suffix(b"\n")).unwrap_or(line);
         if !self.json_input {
@@ -129,22 +142,17 @@ impl ProduceArgs {
         match parsed.partition.filter(|_| self.partition.is_none()) {
             None => producer.push(record),
             Some(partition) if producer.push_to(partition, record) => {}
-            Some(partition) => {
-                return Err(format!("names partition {partition}, which does not exist"));
-            }
+            Some(partition) => return Err(InvalidLine::UnknownPartition(partition)),
         }
         Ok(())
     }
 
-    /// Returns the record in a line of text, without headers, or what is wrong with the line.
-    fn parse_text<'a>(
-        &'a self,
-        line: &'a [u8],
-    ) -> std::result::Result<NewRecord<'a>, &'static str> {
+    /// Returns the record in a line of text, without headers.
+    fn parse_text<'a>(&'a self, line: &'a [u8]) -> std::result::Result<NewRecord<'a>, InvalidLine> {
         let (key, value) = match self.key_separator.as_deref().map(str::as_bytes) {
             Some(separator) => {
                 let position = line.windows(separator.len()).position(|window| window == separator);
-                let position = position.ok_or("has no key separator")?;
+                let position = position.ok_or(InvalidLine::MissingKeySeparator)?;
                 (Some(&line[..position]), &line[position + separator.len()..])
             }
             None => (self.key.as_deref().map(str::as_bytes), line),
