@@ -1011,7 +1011,7 @@ async fn read_and_select(
         Err(error) => {
             call.server.broker.health().report_corruption(&error);
             let image = call.server.broker.image();
-            let topic = image.topic_by_id(candidate.id.0).map(|topic| &*topic.name);
+            let topic = call.context.authorizer(&image).topic_name_by_id(candidate.id.0);
             tracing::error!(topic, %error, "failed to read records");
             return Ok(Err(ResponseError::KafkaStorageError));
         }
