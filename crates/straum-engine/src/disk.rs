@@ -117,6 +117,9 @@ pub(crate) struct DiskStorage<F: FileSystem> {
     wal: Wal<F>,
     cache_policy: PageCachePolicy,
     sorted: Arc<SortedSegments<F>>,
+    /// The files that hold the newest sorted segment once more, after a copy or a repair. They are
+    /// deleted before that segment can be merged, or they would look like an interrupted merge.
+    spares: Vec<String>,
     /// The job that sorts the segments before the active one. Invariant: it exists exactly while
     /// the state is frozen, and no segment is rolled meanwhile.
     sort_job: Option<SortJob<F::File>>,
@@ -171,6 +174,7 @@ impl<F: FileSystem> DiskStorage<F> {
             state,
             journal_id,
             sorted,
+            spares,
             sort_job,
             active,
             end,
@@ -190,6 +194,7 @@ impl<F: FileSystem> DiskStorage<F> {
             settings,
             cache_policy: PageCachePolicy::default(),
             sorted: Arc::new(sorted),
+            spares,
             sort_job,
             marker_bytes: 0,
             deletions_end: end.position,
@@ -578,6 +583,8 @@ impl<F: FileSystem> DiskStorage<F> {
                 );
             }
             Arc::make_mut(&mut self.sorted).push(sorted);
+            let spares = std::mem::take(&mut self.spares);
+            self.delete_files(spares)?;
             if self.full_reason().is_some() {
                 self.rewriter.request_pass();
             }

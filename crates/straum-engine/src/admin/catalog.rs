@@ -339,71 +339,8 @@ impl<'a> Catalog<'a> {
         }
     }
 
-    /// Returns the parts for a bucket's segments. If the list `is_outdated`, the brokers have since
-    /// replaced segments and deleted them, so a missing segment that has a replacement is no damage.
-    pub(super) fn parts_by_list(
-        &mut self,
-        list: &[SortedSegment],
-        is_outdated: bool,
-    ) -> Result<Vec<Part>> {
-        let stored: BTreeSet<_> = self.listing.segment_ids().collect();
-        let mut parts: Vec<Part> = Vec::new();
-        for listed in list {
-            let id = segment_id(listed);
-            if parts.last().is_some_and(|last| id.0 < last.positions.end) {
-                continue;
-            }
-            if stored.contains(&id) {
-                parts.push(Part::from_segment(*listed));
-                continue;
-            }
-            let replacement = self.find_replacement(listed, list)?;
-            // A running broker may have stored the segment since the listing.
-            let is_missing = is_outdated && replacement.is_some() || self.get(id)?.is_none();
-            match replacement.filter(|_| is_missing) {
-                Some(replacement) => {
-                    parts.retain(|part| part.positions.end <= replacement.header.first_position);
-                    parts.push(Part::from_segment(replacement));
-                }
-                None => parts.push(Part { is_corrupt: is_missing, ..Part::from_segment(*listed) }),
-            }
-        }
-        Ok(parts)
-    }
-
-    /// Returns a segment that is not in `list`, and covers `missing` and whole neighbors of it.
-    fn find_replacement(
-        &mut self,
-        missing: &SortedSegment,
-        list: &[SortedSegment],
-    ) -> Result<Option<SortedSegment>> {
-        let candidates =
-            self.listing.segment_ids().rev().filter(|id| id.0 <= missing.header.first_position);
-        for id in candidates {
-            let first = list.binary_search_by_key(&id.0, |listed| listed.header.first_position);
-            if first.is_ok_and(|index| segment_id(&list[index]) != id)
-                && let Some(other) = self.get_committed(id)?
-                && other.trailer.end_position >= missing.trailer.end_position
-                && list.iter().any(|listed| listed.end() == other.end())
-            {
-                return Ok(Some(other));
-            }
-        }
-        Ok(None)
-    }
-
-    /// Returns the other segments that cover the same entries as `sorted`.
-    pub(super) fn equivalents(&mut self, sorted: &SortedSegment) -> Result<Vec<SortedSegment>> {
-        let own = segment_id(sorted);
-        let mut equivalents = Vec::new();
-        for id in self.listing.segment_ids().filter(|id| id.0 == own.0 && *id != own) {
-            equivalents.extend(self.get_committed(id)?.filter(|other| other.end() == sorted.end()));
-        }
-        Ok(equivalents)
-    }
-
-    /// Like [`get`](Self::get), for a segment that no list names and that nothing needs.
-    fn get_committed(&self, id: SegmentId) -> Result<Option<SortedSegment>> {
+    /// Returns a segment that nothing needs, unless it is unreadable or was never committed.
+    pub(super) fn get_spare(&self, id: SegmentId) -> Result<Option<SortedSegment>> {
         match read_segment(self.storage, self.listing, id) {
             Ok(sorted) => Ok(Some(sorted).filter(|sorted| {
                 sorted.header.journal_id == self.journal_id

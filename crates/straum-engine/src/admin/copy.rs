@@ -121,7 +121,7 @@ pub fn copy(
         let attempt = || {
             let view = View::open(source, format)?;
             view.require_complete()?;
-            let mut run = CopyRun::resume(view, destination)?;
+            let mut run = CopyRun::resume(view, destination, omitted_registers)?;
             run.copy_payloads(&copied_bytes, progress)?;
             let report = CopyReport {
                 copied_bytes: copied_bytes.load(Ordering::Relaxed),
@@ -178,13 +178,14 @@ impl Destination {
         let mut catalog = Catalog::new(storage, &listing, journal_id);
         let newest = listing.segment_ids().next_back();
         let newest = newest.map(|id| catalog.get(id)).transpose()?.flatten();
-        let state = newest.map(|it| catalog.restore(&it, State::default())).transpose()?.flatten();
+        let state =
+            newest.map(|newest| catalog.restore(&newest, State::default())).transpose()?.flatten();
         if let Some(damage) = catalog.damage.pop() {
             return Err(AdminError::CorruptDestination(damage));
         }
         let state = state.unwrap_or_default();
         let sorted_end = newest.map_or(0, |newest| newest.trailer.end_position);
-        let is_unmodified = Origin::load(&state).is_some_and(|it| it.own_end == sorted_end);
+        let is_unmodified = Origin::load(&state).is_some_and(|origin| origin.own_end == sorted_end);
         let mut is_foreign = newest.is_some() && !is_unmodified;
 
         let mut unused_position = sorted_end;
@@ -204,7 +205,8 @@ impl Destination {
             return Err(AdminError::ForeignDestination);
         }
 
-        let parts = newest.map(|it| catalog.parts_by_name(it)).transpose()?.unwrap_or_default();
+        let parts =
+            newest.map(|newest| catalog.parts_by_name(newest)).transpose()?.unwrap_or_default();
         if let Some(damage) = catalog.damage.pop() {
             return Err(AdminError::CorruptDestination(damage));
         }
@@ -214,7 +216,7 @@ impl Destination {
 
 impl<'a> CopyRun<'a> {
     /// Finds out what the destination already has, and checks that the source continues it.
-    fn resume(view: View, storage: &'a Storage) -> Result<Self> {
+    fn resume(view: View, storage: &'a Storage, omitted_registers: &[&str]) -> Result<Self> {
         let Destination { journal_id, listing, parts, state, unused_position } =
             Destination::open(storage)?;
         let last_repair = view.state.registers.get(REPAIR_REGISTER);
@@ -235,7 +237,7 @@ impl<'a> CopyRun<'a> {
             {
                 return Err(AdminError::DivergedSource);
             }
-            check_continues(&view, &copy)?;
+            check_continues(&view, &copy, omitted_registers)?;
             origin.copied_end = previous.copied_end;
         }
 

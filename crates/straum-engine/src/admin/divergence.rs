@@ -3,7 +3,7 @@
 //! An entry's checksum depends on all earlier entries, so one equal checksum proves that two
 //! histories are the same up to there. A copy records the source's checksum at its end, and at the
 //! ends of its newest segments. If the source has merged the first of those away, an earlier one is
-//! found, and the payloads that were copied from beyond it are compared one by one.
+//! found, and the logs, the registers and the payloads from beyond it are compared one by one.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,12 @@ use super::catalog::Part;
 use super::entries::JournalItem;
 use super::view::View;
 use super::walk::{Depth, Item, Selection};
-use super::{AdminError, Damage, Result};
+use super::{AdminError, Damage, ORIGIN_REGISTER, Result};
 use crate::bytes::{ByteReader, put_varint};
+use crate::command::RegisterVersion;
 use crate::offset::{Offset, Position};
 use crate::predecessor::JournalEnd;
+use crate::replica::segments::SEGMENT_LIST_REGISTER;
 
 /// The register in which a copy records points of its source's journal, newest first.
 pub(super) const HISTORY_REGISTER: &str = "copy/history";
@@ -25,6 +27,7 @@ const MAX_RECORDED_SEGMENTS: usize = 1_024;
 /// Returns the value of the [`HISTORY_REGISTER`] for a copy of `source`.
 pub(super) fn encode_history(source: &View) -> Vec<u8> {
     let mut bytes = source.journal_id.bytes().to_vec();
+    put_varint(source.state.last_version, &mut bytes);
     let segments = source.parts.iter().rev().filter_map(Part::segment);
     let segment_ends = segments.take(MAX_RECORDED_SEGMENTS).map(|sorted| sorted.end());
     for JournalEnd { position, checksum } in [source.end].into_iter().chain(segment_ends) {
@@ -34,21 +37,32 @@ pub(super) fn encode_history(source: &View) -> Vec<u8> {
     bytes
 }
 
-/// Returns the points of `source` that `copy` has recorded. Version 0.2.0 recorded none.
-fn decode_history(source: &View, copy: &View) -> Option<Vec<JournalEnd>> {
+/// What a copy has recorded of its source. Version 0.2.0 recorded nothing.
+#[derive(Default)]
+struct History {
+    last_version: RegisterVersion,
+    points: Vec<JournalEnd>,
+}
+
+fn decode_history(source: &View, copy: &View) -> Option<History> {
     let value = &copy.state.registers.get(HISTORY_REGISTER)?.value;
     let mut reader = ByteReader(value.strip_prefix(source.journal_id.bytes())?);
-    let mut points = Vec::new();
+    let mut history = History { last_version: reader.varint()?, points: Vec::new() };
     while !reader.is_empty() {
-        points.push(JournalEnd { position: reader.varint()?, checksum: reader.u32()? });
+        history.points.push(JournalEnd { position: reader.varint()?, checksum: reader.u32()? });
     }
-    Some(points)
+    Some(history)
 }
 
 /// Fails with [`AdminError::DivergedSource`] unless `source` continues what `copy` holds.
-pub(super) fn check_continues(source: &View, copy: &View) -> Result<()> {
+pub(super) fn check_continues(
+    source: &View,
+    copy: &View,
+    omitted_registers: &[&str],
+) -> Result<()> {
+    let History { last_version, points } = decode_history(source, copy).unwrap_or_default();
     let mut common_end = 0;
-    for (index, point) in decode_history(source, copy).into_iter().flatten().enumerate() {
+    for (index, point) in points.into_iter().enumerate() {
         let is_copied_end = index == 0;
         let checksum = match source.checksum_at(point.position) {
             None if is_copied_end => stored_checksum(source, point.position)?,
@@ -64,7 +78,10 @@ pub(super) fn check_continues(source: &View, copy: &View) -> Result<()> {
             }
         }
     }
-    if has_same_logs(source, copy) && has_same_payloads(source, copy, common_end)? {
+    if has_same_logs(source, copy)
+        && has_same_registers(source, copy, last_version, omitted_registers)
+        && has_same_payloads(source, copy, common_end)?
+    {
         Ok(())
     } else {
         Err(AdminError::DivergedSource)
@@ -101,6 +118,24 @@ fn has_same_logs(source: &View, copy: &View) -> bool {
         }
     });
     is_continued && copied_logs.next_id <= source.state.logs.next_id
+}
+
+/// Returns whether `copy` has every register that the source has not changed since `last_version`.
+fn has_same_registers(
+    source: &View,
+    copy: &View,
+    last_version: RegisterVersion,
+    omitted_registers: &[&str],
+) -> bool {
+    let own = [HISTORY_REGISTER, ORIGIN_REGISTER, SEGMENT_LIST_REGISTER];
+    let mut unchanged = source.state.registers.range(..).filter(|(name, register)| {
+        let is_omitted = omitted_registers.iter().any(|prefix| name.starts_with(prefix));
+        register.version <= last_version && !is_omitted && !own.contains(&&***name)
+    });
+    // An incomplete copy has no registers.
+    let has_unchanged = copy.is_incomplete
+        || unchanged.all(|(name, register)| copy.state.registers.get(name) == Some(register));
+    source.state.last_version >= last_version && has_unchanged
 }
 
 /// Returns whether the source's payloads from position `from` on equal those that `copy` has at the

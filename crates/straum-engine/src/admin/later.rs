@@ -38,6 +38,8 @@ pub(super) struct LaterHistory {
     pub(super) reached: Position,
     /// Whether the journal may have continued beyond `reached`, or beyond the point.
     pub(super) has_open_end: bool,
+    /// Whether brokers have stopped because the journal had forked or gone backwards.
+    pub(super) is_halted: bool,
     /// Rows account for the offsets of all entries before this position.
     rows_end: Position,
     /// The positions of the latest unbroken run of entries whose offsets are accounted for.
@@ -66,6 +68,11 @@ impl LaterHistory {
     /// Returns whether the journal had continued beyond `point`, or may have.
     pub(super) fn exists(&self, point: Position) -> bool {
         self.reached > point || self.has_open_end
+    }
+
+    /// Returns whether any entry, or any row of a segment, is readable beyond the point.
+    pub(super) fn has_remains(&self) -> bool {
+        !self.entries.is_empty() || !self.logs.is_empty()
     }
 
     /// Returns whether every offset that was assigned after `point` is accounted for.

@@ -207,8 +207,10 @@ impl LostReader<'_> {
                     self.report_gap(next, visit)?;
                 }
                 next = position + 1;
-                let new_groups =
-                    entry.groups.iter().filter(|it| groups.insert((it.instance, it.number)));
+                let new_groups = entry
+                    .groups
+                    .iter()
+                    .filter(|group| groups.insert((group.instance, group.number)));
                 let batches = new_groups.flat_map(CommitGroup::write_batches);
                 for command in batches.flat_map(|batch| batch.commands) {
                     self.topics.add_topic_of(&command);
@@ -267,7 +269,9 @@ impl LostReader<'_> {
             && let Some((pointer, size_bytes)) = PayloadPointer::decode(stored).zip(object_size)
         {
             let payloads = [ExternalPayload { pointer, size_bytes }];
-            if let Err(error) = read_payloads(&**bucket, &payloads, &mut |it| fetched = it.into()) {
+            if let Err(error) =
+                read_payloads(&**bucket, &payloads, &mut |bytes| fetched = bytes.into())
+            {
                 return self.report(&to_damage(error)?, visit);
             }
             bytes = &fetched;

@@ -60,6 +60,9 @@ const QUEUED_MESSAGES: usize = 8;
 /// The predecessor checksum of an anchor after a journal whose end may be lost.
 pub(super) const OPEN_END_CHECKSUM: u32 = u32::MAX - 1;
 
+/// The predecessor checksum of an anchor after a journal that brokers have halted.
+pub(super) const HALTED_CHECKSUM: u32 = u32::MAX - 3;
+
 /// Returns the predecessor checksum of any other anchor after the intact entries before `end`.
 pub(super) fn fence_checksum(end: JournalEnd) -> u32 {
     !end.checksum
@@ -358,7 +361,7 @@ impl<'a> Output<'a> {
     }
 
     /// Stores the committed snapshot once more, as an earlier generation, so that one corrupt file
-    /// cannot ruin a backup. Brokers delete it in time.
+    /// cannot ruin a backup. Brokers keep it until they have written a newer snapshot.
     pub(super) fn store_spare_snapshot(&mut self, state: &State, end: JournalEnd) -> Result<()> {
         let Some(&ListedSegment { sorted, .. }) = self.segments.last() else {
             unreachable!("the commit has stored a snapshot")

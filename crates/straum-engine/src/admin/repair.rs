@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use super::findings::placeholder_counts;
-use super::output::{Emit, OPEN_END_CHECKSUM, Output, Purpose, fence_checksum, pipe};
+use super::output::{
+    Emit, HALTED_CHECKSUM, OPEN_END_CHECKSUM, Output, Purpose, fence_checksum, pipe,
+};
 use super::quarantine::Quarantine;
 use super::storage::Storage;
 use super::verify::Assessment;
@@ -68,8 +70,13 @@ impl Assessment {
         self.preserve(&output.segments, quarantine)?;
 
         // The anchor hides how the journal had ended, so it has to tell a second run.
-        let fence =
-            if view.later.has_open_end { OPEN_END_CHECKSUM } else { fence_checksum(view.end) };
+        let fence = if view.later.is_halted {
+            HALTED_CHECKSUM
+        } else if view.later.has_open_end {
+            OPEN_END_CHECKSUM
+        } else {
+            fence_checksum(view.end)
+        };
         let end = output.put_anchor(quarantine.resumption, fence, view.state.time_ms)?;
         if let Storage::Bucket(bucket) = storage {
             // They would stop the brokers once the ring comes around to them.
@@ -107,7 +114,8 @@ impl Assessment {
                         offsets.start < first || self.findings.overlaps_hole(summary.id, &offsets);
                 }
                 Item::Chunk(_, chunk) => {
-                    data_objects.extend(external_payloads(&chunk).map(|it| it.pointer.object()));
+                    data_objects
+                        .extend(external_payloads(&chunk).map(|payload| payload.pointer.object()));
                 }
                 Item::Damage(..) => return Err(AdminError::Unstable),
             }

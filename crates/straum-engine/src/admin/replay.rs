@@ -7,7 +7,7 @@
 use super::Damage;
 use super::entries::{JournalItem, is_empty};
 use super::later::LaterHistory;
-use super::output::{OPEN_END_CHECKSUM, fence_checksum};
+use super::output::{HALTED_CHECKSUM, OPEN_END_CHECKSUM, fence_checksum};
 use crate::chunk::PayloadLocation;
 use crate::command::write_batch::DecodedWriteBatch;
 use crate::offset::Position;
@@ -78,9 +78,11 @@ impl Replay {
             return self.apply(entry);
         }
         self.stop();
-        if [fence_checksum(self.end), OPEN_END_CHECKSUM].contains(&predecessor) && is_empty(entry) {
+        let has_open_end = [OPEN_END_CHECKSUM, HALTED_CHECKSUM].contains(&predecessor);
+        if (has_open_end || predecessor == fence_checksum(self.end)) && is_empty(entry) {
             self.damage.push(Damage::new(file, INTERRUPTED));
-            self.later.has_open_end |= predecessor == OPEN_END_CHECKSUM;
+            self.later.has_open_end |= has_open_end;
+            self.later.is_halted |= predecessor == HALTED_CHECKSUM;
             self.anchors_end = position + 1;
             return;
         }

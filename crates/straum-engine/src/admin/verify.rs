@@ -1,10 +1,10 @@
 //! Finds the damage in a storage, and the offsets that it costs.
 
 use std::collections::{BTreeSet, HashSet};
-use std::mem;
 use std::ops::Range;
 
 use super::aborts::{Aborts, check_aborts};
+use super::catalog::Part;
 use super::findings::Findings;
 use super::later::partition_logs;
 use super::replay::FORKED;
@@ -65,7 +65,12 @@ pub fn verify(
             aborts: Aborts::new(),
         };
         assessment.scan(&mut intact, progress)?;
-        let damage = &assessment.findings.damage;
+        let Findings { damage, holes } = &mut assessment.findings;
+        if damage.is_empty() && !holes.is_empty() {
+            // The entries that deleted those payloads are gone, and only this shows it.
+            damage.push(Damage::new("the journal", "lacks payloads that its state refers to"));
+            assessment.view.later.has_open_end = true;
+        }
         if damage.is_empty() {
             return Ok(assessment);
         }
@@ -117,7 +122,7 @@ impl Assessment {
     }
 
     fn rollback(&self, topics: &TopicNames) -> Rollback {
-        let View { state, end, later, later_offsets, is_halted, .. } = &self.view;
+        let View { state, end, later, later_offsets, .. } = &self.view;
         let intact_end = |log: &str| match later_offsets.get(log) {
             Some(offsets) => offsets.start,
             None => state.logs.get(log).map_or(0, Log::next_offset),
@@ -128,9 +133,9 @@ impl Assessment {
             position: end.position,
             time_ms: state.time_ms,
             is_extent_known: later.is_extent_known(end.position),
-            has_remains: later.reached > end.position,
+            has_remains: later.has_remains(),
             log_ends: log_ends.collect(),
-            may_have_forked: *is_halted || has_fork,
+            may_have_forked: later.is_halted || has_fork,
             open_transactions: state.open_transactions.iter().map(ToString::to_string).collect(),
         }
     }
@@ -197,12 +202,6 @@ impl Assessment {
             })?;
         }
         drop(prefetch);
-        if findings.damage.is_empty() && !findings.holes.is_empty() {
-            // The entries that deleted those payloads are gone, and only this shows it.
-            findings
-                .add_damage(Damage::new("the journal", "lacks payloads that its state refers to"));
-            view.later.has_open_end = true;
-        }
         for (index, part) in view.parts.iter_mut().enumerate() {
             part.is_corrupt |= corrupt.contains(&index);
             let is_known = !part.is_corrupt && !ahead.contains(&index);
@@ -211,24 +210,44 @@ impl Assessment {
         Ok(())
     }
 
-    /// Takes the payloads of each corrupt segment from another source, if that loses fewer.
+    /// Takes the payloads of each corrupt part from another source, if that loses fewer.
     fn replace_corrupt_parts(&mut self, intact: &mut HashSet<String>) -> Result<()> {
-        for index in 0..self.view.parts.len() - 1 {
-            if !self.view.parts[index].is_corrupt || self.findings.holes == self.view.findings.holes
-            {
-                continue;
+        let mut position = 0;
+        loop {
+            let is_next = |part: &&Part| {
+                part.is_corrupt
+                    && (position..self.view.tail_start()).contains(&part.positions.start)
+            };
+            let has_losses = self.findings.holes != self.view.findings.holes;
+            let Some(part) = self.view.parts.iter().find(is_next).filter(|_| has_losses) else {
+                return Ok(());
+            };
+            position = part.positions.end;
+            for alternative in self.view.alternatives(part)? {
+                self.try_alternative(alternative, intact)?;
             }
-            for alternative in self.view.alternatives(&self.view.parts[index])? {
-                let source = mem::replace(&mut self.view.parts[index].source, alternative);
-                let before = self.findings.clone();
-                self.scan(intact, &|_, _| ())?;
-                if self.findings.lost_offsets() < before.lost_offsets() {
-                    self.findings.damage = before.damage;
-                } else {
-                    self.findings = before;
-                    self.view.parts[index].source = source;
-                }
-            }
+        }
+    }
+
+    fn try_alternative(&mut self, alternative: Part, intact: &mut HashSet<String>) -> Result<()> {
+        let index_at = |position| {
+            self.view.parts.binary_search_by_key(&position, |part| part.positions.start).ok()
+        };
+        // A wider alternative may have been accepted already.
+        let Some((first, end)) =
+            index_at(alternative.positions.start).zip(index_at(alternative.positions.end))
+        else {
+            return Ok(());
+        };
+        let replaced: Vec<_> = self.view.parts.splice(first..end, [alternative]).collect();
+        let before = self.findings.clone();
+        self.scan(intact, &|_, _| ())?;
+        if self.findings.lost_offsets() >= before.lost_offsets() {
+            self.findings = before;
+            self.view.parts.splice(first..=first, replaced);
+        } else if !self.view.is_rolled_back() || self.findings.damage.is_empty() {
+            // After a rollback, what is missing may only be garbage that was collected since.
+            self.findings.damage = before.damage;
         }
         Ok(())
     }

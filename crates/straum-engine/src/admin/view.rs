@@ -49,8 +49,6 @@ pub(super) struct View {
     pub(super) unused_position: Position,
     /// The positions whose objects in a bucket are not entries of this journal.
     pub(super) unusable_entries: Vec<Position>,
-    /// Whether brokers have stopped because the journal had forked or gone backwards.
-    pub(super) is_halted: bool,
     /// Whether a copy to this storage has not completed.
     pub(super) is_incomplete: bool,
 }
@@ -70,12 +68,10 @@ impl View {
             return Err(OpenError::Incomplete.into());
         }
 
-        let is_halted = check_end(&catalog, start, &mut replay)?;
+        check_end(&catalog, start, &mut replay)?;
         let is_rolled_back = replay.later.exists(replay.end.position);
         let mut parts = match snapshot {
-            _ if storage.is_bucket() => {
-                bucket_parts(&mut catalog, snapshot, is_rolled_back, &mut replay)?
-            }
+            _ if storage.is_bucket() => bucket_parts(&mut catalog, snapshot, &mut replay)?,
             Some(snapshot) => catalog.parts_by_name(snapshot)?,
             None => Vec::new(),
         };
@@ -113,7 +109,6 @@ impl View {
             later,
             later_offsets,
             unusable_entries,
-            is_halted,
             is_incomplete,
             listing,
         })
@@ -143,7 +138,6 @@ impl View {
             later_offsets: BTreeMap::new(),
             unused_position: end.position,
             unusable_entries: Vec::new(),
-            is_halted: false,
             is_incomplete,
         }
     }
@@ -173,15 +167,23 @@ impl View {
         }
     }
 
-    /// Returns the other sources of the payloads of a part: equivalent segments, and the journal.
-    pub(super) fn alternatives(&self, part: &Part) -> Result<Vec<Source>> {
+    /// Returns the parts that could take the place of `part`, and of any neighbors that they cover:
+    /// segments that the brokers had replaced, or have written after the point, and the entries.
+    pub(super) fn alternatives(&self, part: &Part) -> Result<Vec<Part>> {
         let mut catalog = self.catalog();
-        let mut sources = Vec::new();
-        if let Some(sorted) = part.segment() {
-            let equivalents = catalog.equivalents(sorted)?.into_iter();
-            sources.extend(equivalents.map(|sorted| Source::Stored(sorted.into())));
-        }
         let Range { start, end } = part.positions;
+        let mut sources = Vec::new();
+        for id in self.listing.segment_ids().rev().filter(|(first, _)| *first <= start) {
+            let first = self.parts.binary_search_by_key(&id.0, |part| part.positions.start);
+            if first.is_ok_and(|index| {
+                self.parts[index].segment().map(|sorted| segment_id(sorted)) != Some(id)
+            }) && let Some(other) = catalog.get_spare(id)?
+                && (end..=self.tail_start()).contains(&other.trailer.end_position)
+                && self.checksum_at(other.trailer.end_position) == Some(other.trailer.last_checksum)
+            {
+                sources.push(Part::from_segment(other));
+            }
+        }
         if !self.has_entry(start)? {
             return Ok(sources);
         }
@@ -192,7 +194,7 @@ impl View {
         let mut replay = replay_with_tail(&catalog, snapshot, start..end)?;
         if replay.end.position == end && self.checksum_at(end) == Some(replay.end.checksum) {
             replay.state.freeze();
-            sources.push(Source::Rebuilt(Box::new(replay.state)));
+            sources.push(Part::new(start..end, Source::Rebuilt(Box::new(replay.state))));
         }
         Ok(sources)
     }
@@ -225,7 +227,8 @@ fn find_last_intact_point(catalog: &mut Catalog<'_>) -> Result<(Option<SortedSeg
     let start = intact.end();
     let mut replay = Replay::new(intact.state, start);
     replay_until(catalog, &mut replay, Position::MAX)?;
-    let Some(partial) = partial.filter(|it| it.end().position > replay.end.position) else {
+    let Some(partial) = partial.filter(|partial| partial.end().position > replay.end.position)
+    else {
         return Ok((segment, replay));
     };
     let start = partial.end();
@@ -305,21 +308,21 @@ fn read_later_segments(
 }
 
 /// Checks that the last entry found is the last that the journal had. `start` is the end of the
-/// snapshot. Returns whether brokers have recorded that it is not.
-fn check_end(catalog: &Catalog<'_>, start: JournalEnd, replay: &mut Replay) -> Result<bool> {
+/// snapshot.
+fn check_end(catalog: &Catalog<'_>, start: JournalEnd, replay: &mut Replay) -> Result<()> {
     let last_entry = replay.later.entries.last().map(|position| position + 1);
     let entries_end = last_entry.unwrap_or(replay.end.position).max(replay.anchors_end);
     let newest_start = catalog.listing.segment_ids().next_back().map(|(first, _)| first);
     // A segment is written only after its entries. Without them, nothing shows where they ended.
-    replay.later.has_open_end |=
-        replay.later.reached > entries_end || newest_start.is_some_and(|it| it >= entries_end);
+    replay.later.has_open_end |= replay.later.reached > entries_end
+        || newest_start.is_some_and(|first| first >= entries_end);
 
     let Storage::Bucket(bucket) = catalog.storage else {
         // A WAL segment is sorted only once it has a successor, but it may outlast that.
         if catalog.listing.wal_segments.last().is_some_and(|last| *last < start.position) {
             replay.lose_end(Damage::new(wal_segment_name(start.position), "is missing"));
         }
-        return Ok(false);
+        return Ok(());
     };
     if let Some(position) = start.position.checked_sub(1).filter(|_| replay.end == start) {
         let problem = match get_entry(&**bucket, position)? {
@@ -338,18 +341,17 @@ fn check_end(catalog: &Catalog<'_>, start: JournalEnd, replay: &mut Replay) -> R
     }
     // An anchor ends a halt, so a later halt is that of a broker which has met the anchor.
     let reason = bucket.halt_reason().map_err(io_error("entry/"))?;
-    let Some(reason) = reason.filter(|_| replay.anchors_end < entries_end.max(1)) else {
-        return Ok(false);
-    };
-    replay.lose_end(Damage::new("the journal", format!("needs a repair because {reason}")));
-    Ok(true)
+    if let Some(reason) = reason.filter(|_| replay.anchors_end < entries_end.max(1)) {
+        replay.lose_end(Damage::new("the journal", format!("needs a repair because {reason}")));
+        replay.later.is_halted = true;
+    }
+    Ok(())
 }
 
 /// Returns the parts of a bucket before the tail.
 fn bucket_parts(
     catalog: &mut Catalog<'_>,
     snapshot: Option<SortedSegment>,
-    is_rolled_back: bool,
     replay: &mut Replay,
 ) -> Result<Vec<Part>> {
     let mut list = listed_segments(&replay.state);
@@ -368,13 +370,14 @@ fn bucket_parts(
     }
 
     // The view does not need these, but a broker would.
-    for listed in list.split_off(list.partition_point(|it| it.header.first_position < end)) {
+    for listed in list.split_off(list.partition_point(|listed| listed.header.first_position < end))
+    {
         catalog.get(segment_id(&listed))?;
     }
     if list.last().is_none_or(|last| last.trailer.end_position < end) {
         list.extend(snapshot);
     }
-    catalog.parts_by_list(&list, is_rolled_back)
+    Ok(list.into_iter().map(Part::from_segment).collect())
 }
 
 /// Reports what would keep a broker from starting on a journal that is otherwise intact.
@@ -412,7 +415,9 @@ fn check_start(catalog: &mut Catalog<'_>, start: JournalEnd, end: JournalEnd) ->
 /// start offsets of the moment when it was written, which can be after the point.
 fn complete_truncations(state: &mut State) {
     let truncated = state.logs.iter().filter(|(_, log)| {
-        state.compacted_prefix(log.id).is_some_and(|it| it.log.next_offset() < log.start_offset())
+        state
+            .compacted_prefix(log.id)
+            .is_some_and(|prefix| prefix.log.next_offset() < log.start_offset())
     });
     let starts: Vec<_> =
         truncated.map(|(name, log)| (name.to_owned(), log.start_offset())).collect();

@@ -50,6 +50,8 @@ pub(crate) struct RecoveredJournal<F: FileSystem> {
     pub(crate) state: State,
     pub(crate) journal_id: JournalId,
     pub(crate) sorted: SortedSegments<F>,
+    /// The files that hold the newest sorted segment once more.
+    pub(crate) spares: Vec<String>,
     pub(crate) sort_job: Option<SortJob<F::File>>,
     pub(crate) active: Option<(ActiveSegment, F::File)>,
     pub(crate) end: JournalEnd,
@@ -107,6 +109,7 @@ pub(crate) fn recover<F: FileSystem>(
         state,
         journal_id,
         sorted,
+        spares: plan.spares,
         sort_job,
         active,
         end,
@@ -166,6 +169,8 @@ struct RecoveryPlan<F: FileSystem> {
     wal_segments: Vec<String>,
     /// Files that have been superseded.
     obsolete: Vec<String>,
+    /// The earlier generations of the newest sorted segment. A copy or a repair leaves one.
+    spares: Vec<String>,
     warnings: Vec<String>,
 }
 
@@ -176,6 +181,7 @@ impl<F: FileSystem> RecoveryPlan<F> {
             sorted: SortedSegments::new(Arc::clone(files)),
             wal_segments: Vec::new(),
             obsolete: Vec::new(),
+            spares: Vec::new(),
             warnings: Vec::new(),
         };
         plan.choose_sorted_segments(&**files, &listing.sorted)?;
@@ -206,6 +212,12 @@ impl<F: FileSystem> RecoveryPlan<F> {
             if expected > 0 && chosen.header.previous_checksum != self.sorted.end().checksum {
                 return Err(OpenError::Forked { file: chosen.name() });
             }
+
+            let is_newest = after.is_empty();
+            let spare_count = candidates
+                .partition_point(|name| is_newest && name.generation < chosen.trailer.generation);
+            let (spares, candidates) = candidates.split_at(spare_count);
+            self.spares.extend(spares.iter().map(|name| name.file_name()));
 
             // A merged segment also replaces the later segments that it covers.
             let end = chosen.trailer.end_position;

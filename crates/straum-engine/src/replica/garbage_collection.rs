@@ -36,7 +36,8 @@ struct LiveObjects {
     /// The data objects of each instance. Once all are added, both the starts and the ends ascend.
     data: HashMap<u64, Vec<DataObjectRange>>,
     segments: BTreeSet<ObjectLocation>,
-    /// Segments that start at or after this position may be about to be listed.
+    /// Segments that start at or after this position may be about to be listed, or are spares of the
+    /// newest snapshot.
     segments_end: Position,
 }
 
@@ -136,7 +137,8 @@ impl Replica {
             let list = &segments.list;
             live.segments =
                 list.segments.iter().map(|listed| segment_location(&listed.sorted)).collect();
-            live.segments_end = list.end_position();
+            let newest = list.segments.last();
+            live.segments_end = newest.map_or(0, |newest| newest.sorted.header.first_position);
         }
         for ranges in live.data.values_mut() {
             ranges.sort_unstable_by_key(|range| (range.first, range.last));

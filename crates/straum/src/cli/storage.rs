@@ -13,7 +13,9 @@ use indicatif::{ProgressBar, ProgressStyle};
 use lost::LostArgs;
 use output::Printer;
 use straum_broker::metadata::registers::{BROKER_PREFIX, COORDINATOR_PREFIX, PEER_SECRET};
-use straum_engine::admin::{self, AdminError, Progress, RecordFormat, Storage, TransactionRole};
+use straum_engine::admin::{
+    self, AdminError, Bucket, Progress, RecordFormat, Storage, TransactionRole,
+};
 use straum_engine::{OpenError, ProducerEpoch};
 use straum_protocol::batch;
 use straum_storage::bucket::AdminBucket;
@@ -153,6 +155,12 @@ enum StorageError {
     Location { name: String, error: StorageOpenError, journal_option: &'static str },
     #[error("cannot use {0}: no cluster data was found there; check the path or URL")]
     Empty(String),
+    #[error(
+        "cannot use {0}: the bucket's journal is not in this database and schema, and the bucket \
+         has no segment yet. If its database is lost for good, nothing can be recovered from it: \
+         restore a backup or start a new cluster, with an empty prefix"
+    )]
+    NothingUploaded(String),
     #[error("cannot {action}: {source}{}", next_step(source))]
     Admin { action: String, source: AdminError },
 }
@@ -217,7 +225,10 @@ impl StorageError {
             Self::Urls(_)
             | Self::Memory
             | Self::Location { error: StorageOpenError::Bucket(_), .. } => EXIT_USAGE,
-            Self::Location { .. } | Self::Empty(_) | Self::Admin { .. } => EXIT_CORRUPT,
+            Self::Location { .. }
+            | Self::Empty(_)
+            | Self::NothingUploaded(_)
+            | Self::Admin { .. } => EXIT_CORRUPT,
         }
     }
 }
@@ -403,6 +414,9 @@ fn open(
     match runtime.block_on(AdminBucket::open(&urls, if_empty)) {
         Ok(bucket) => {
             if bucket.has_lost_its_database() {
+                if bucket.list_segments()?.is_empty() {
+                    return Err(StorageError::NothingUploaded(name));
+                }
                 writeln!(
                     io::stderr(),
                     "warning: {}",

@@ -141,12 +141,16 @@ impl Subject {
         let empty = Location::new(true, &Files::new()).start(true).unwrap().contents();
         let expected = match &report.rollback {
             None => &self.last,
-            Some(point) => self.model.range(..=point.time_ms).next_back().map_or(&empty, |it| it.1),
+            Some(point) => self
+                .model
+                .range(..=point.time_ms)
+                .next_back()
+                .map_or(&empty, |(_, contents)| contents),
         };
         assert!(!repaired.has_read_errors);
         assert_eq!(repaired.metadata, expected.metadata);
         let offset =
-            |offsets: &BTreeMap<String, u64>, log: &str| offsets.get(log).map_or(0, |it| *it);
+            |offsets: &BTreeMap<String, u64>, log: &str| offsets.get(log).copied().unwrap_or(0);
         let is_reported = |log: &str, offset: u64| {
             let mut losses = report.losses.iter();
             losses.any(|loss| loss.offsets.contains(&offset) && is_named(log, &loss.log))

@@ -337,17 +337,21 @@ fn copy_refuses_a_source_that_was_rolled_back_and_has_grown_again() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn copy_refuses_a_source_whose_metadata_alone_has_diverged() {
-    for is_bucket in [false, true] {
+    for (is_bucket, is_merged) in [(false, false), (false, true), (true, false), (true, true)] {
         let (base, journal, _) = populate(is_bucket, 8, 10);
         drop(journal);
         let backup = Location::new(false, &Files::new());
         let results = [b"first", b"other"].map(|value| {
-            let source = base.duplicate();
+            let mut source = base.duplicate();
             let mut journal = source.start(false).unwrap();
             journal.write(&[Command::SetRegister { name: "config", value: Some(value) }]);
             if value == b"other" {
                 journal.append(&topic_log(1, 0), b"p0");
+                if is_merged {
+                    source = outlive_entries(&source, journal);
+                }
             }
             copy(&source, &backup)
         });

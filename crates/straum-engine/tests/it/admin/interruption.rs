@@ -110,6 +110,21 @@ fn repair_of_a_bucket_is_stopped_at_each_write() {
     }
 }
 
+#[test]
+fn interrupted_repair_of_a_halted_journal_still_warns_of_a_fork() {
+    let (intact, ..) = populate(true, 6, 10);
+    for writes in 0.. {
+        let location = intact.duplicate();
+        let Location::Bucket(bucket) = &location else { unreachable!() };
+        *bucket.halt_reason.lock().unwrap() = Some("entry 7 differs".into());
+        location.fail_after_writes(writes);
+        if try_repair(&location).is_ok() {
+            break;
+        }
+        assert!(verify(&location).rollback.unwrap().may_have_forked, "after {writes} writes");
+    }
+}
+
 /// A directory in the place of a file makes the write of that file fail.
 #[test]
 #[ignore = "slow"]

@@ -63,6 +63,8 @@ pub(super) struct MemoryBucket {
     pub(super) reads_before_fault: AtomicI64,
     /// An entry that the next read of it does not find.
     pub(super) hidden_entry: Mutex<Option<u64>>,
+    /// As in a database, an anchor clears it.
+    pub(super) halt_reason: Mutex<Option<String>>,
     /// If set, the bucket acts as a ring of this many slots, in which every entry is corrupt.
     pub(super) corrupt_ring_entries: OnceLock<u64>,
 }
@@ -74,6 +76,7 @@ impl MemoryBucket {
             remaining_writes: i64::MAX.into(),
             reads_before_fault: (-1).into(),
             hidden_entry: Mutex::default(),
+            halt_reason: Mutex::default(),
             corrupt_ring_entries: OnceLock::new(),
         }
     }
@@ -143,7 +146,7 @@ impl Bucket for MemoryBucket {
     }
 
     fn halt_reason(&self) -> io::Result<Option<String>> {
-        Ok(None)
+        Ok(self.halt_reason.lock().unwrap().clone())
     }
 
     fn object_key(&self, location: ObjectLocation) -> String {
@@ -194,7 +197,9 @@ impl Bucket for MemoryBucket {
         if self.get(location).is_ok() {
             Ok(false)
         } else {
-            self.set(location.object_key(), Some(entry)).map(|()| true)
+            self.set(location.object_key(), Some(entry))?;
+            self.halt_reason.lock().unwrap().take();
+            Ok(true)
         }
     }
 

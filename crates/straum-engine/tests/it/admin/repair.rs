@@ -208,6 +208,78 @@ fn bucket_without_entries_uses_the_segments_that_have_replaced_the_listed_ones()
 }
 
 #[test]
+fn bucket_without_entries_uses_a_merged_segment_once_the_listed_ones_have_lost_their_objects() {
+    let (location, mut journal, _) = populate(true, 12, 0);
+    let log = &topic_log(1, 0);
+    // A long list is merged before it is packed.
+    while journal.listed_segments().len() < 20 {
+        journal.append(log, &vec![b'p'; 70_000]);
+        (0..5).for_each(|_| _ = journal.append(log, b"p0"));
+    }
+    let originals = location.files();
+    let expected = Location::new(true, &originals);
+    (0..60).for_each(|_| journal.rewrite_segment());
+    journal.collect_garbage();
+    let is_new_snapshot = |name: &String| {
+        name.starts_with("segment/")
+            && name.ends_with("-0000000000")
+            && !originals.contains_key(name)
+    };
+    let mut files = location.files();
+    files.extend(originals.clone().into_iter().filter(|(name, _)| name.starts_with("segment/")));
+    files.retain(|name, _| !name.starts_with("entry/") && !is_new_snapshot(name));
+    assert!(originals.keys().any(|name| name.starts_with("data/") && !files.contains_key(name)));
+    let bucket = Location::new(true, &files);
+
+    let report = verify(&bucket);
+    repair(&bucket);
+
+    assert_eq!((report.losses, report.damage.len()), (Vec::new(), 1), "{:?}", report.damage);
+    let mut repaired = bucket.start(false).unwrap();
+    repaired.collect_garbage();
+    let contents = repaired.contents();
+    assert!(!contents.has_read_errors);
+    contents.assert_subset_of(&expected.start(false).unwrap().contents());
+}
+
+#[test]
+fn spare_snapshot_of_a_restore_outlasts_the_start_of_a_broker() {
+    for is_bucket in [false, true] {
+        let source = populate(false, 11, 10).0;
+        let restored = Location::new(is_bucket, &Files::new());
+        copy(&source, &restored).unwrap();
+        let mut journal = restored.start(false).unwrap();
+        journal.append(&topic_log(1, 0), b"p0 after the restore");
+        if is_bucket {
+            journal.collect_garbage();
+        }
+        journal.shut_down();
+        let corrupt = without_newest_segments(&restored, 1);
+
+        repair(&corrupt);
+
+        assert!(corrupt.start(false).unwrap().contents() == journal.contents());
+    }
+}
+
+#[test]
+fn spare_snapshot_in_a_directory_is_deleted_once_there_is_a_newer_snapshot() {
+    let restored = Location::new(false, &Files::new());
+    copy(&populate(false, 11, 10).0, &restored).unwrap();
+    let segments = restored.files().into_keys().filter(|name| name.contains(".sorted"));
+    let spare = segments.rev().nth(1).unwrap();
+    let mut journal = restored.start(false).unwrap();
+    assert!(restored.files().contains_key(&spare));
+
+    for _ in 0..3 {
+        journal.append(&topic_log(1, 0), &vec![b'p'; 70_000]);
+        journal.finish_maintenance();
+    }
+
+    assert!(!restored.files().contains_key(&spare));
+}
+
+#[test]
 fn segment_is_not_rebuilt_from_entries_that_a_repair_has_given_up() {
     let (location, mut journal, _) = populate(true, 12, 0);
     let log = &topic_log(1, 0);

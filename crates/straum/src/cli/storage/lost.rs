@@ -69,7 +69,7 @@ impl LostArgs {
                 }
                 let header = batch::read_header(payload.bytes);
                 *counts.entry(payload.log).or_default() +=
-                    header.map_or(0, |it| u64::from(it.count));
+                    header.map_or(0, |header| u64::from(header.count));
                 Ok(())
             }
             LostItem::Damage(damage) if self.records.is_some() => {

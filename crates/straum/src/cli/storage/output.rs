@@ -107,7 +107,7 @@ impl<W: Write> Printer<W> {
             let object = json!({
                 "damage": damage.collect::<Value>(),
                 "lost_records": losses.collect::<Value>(),
-                "has_unknown_losses": rollback.as_ref().is_some_and(|it| !it.is_extent_known),
+                "has_unknown_losses": rollback.as_ref().is_some_and(|point| !point.is_extent_known),
                 "last_intact_point": rollback.as_ref().map(rollback_json),
                 "size_bytes": size_bytes,
                 "is_repaired": quarantine.is_some(),
@@ -199,7 +199,7 @@ impl<W: Write> Printer<W> {
         if !open_transactions.is_empty() {
             writeln!(
                 out,
-                "Transactions that are open at that point, and abort even if they committed later:"
+                "Transactions that are open at that point, and may lack their later records:"
             )?;
             open_transactions.iter().try_for_each(|id| writeln!(out, "  {id:?}"))?;
         }

@@ -107,7 +107,7 @@ async fn recover(disaster: &Disaster, number: usize, server: &Server) {
     if is_from_bucket {
         broker.produce("uploaded").await;
         let is_uploaded =
-            async || segment_files(&path("old")).iter().any(|it| contains(it, "uploaded"));
+            async || segment_files(&path("old")).iter().any(|file| contains(file, "uploaded"));
         wait_for("an upload", is_uploaded).await;
         drop(broker);
         broker = Broker::start(&old).await;
@@ -149,6 +149,31 @@ async fn recover(disaster: &Disaster, number: usize, server: &Server) {
     if is_from_bucket {
         Broker::assert_rejected(&old, "the bucket belongs to the journal").await;
     }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn repair_leaves_a_bucket_without_segments_to_its_database() {
+    run(async {
+        let server = Server::primary().await;
+        let dir = TempDir::new().unwrap();
+        let bucket = &bucket_url(dir.path());
+        let cluster = [&**bucket, "--journal", &server.url()];
+        Broker::start(&cluster).await.produce("kept").await;
+
+        let mistyped = &format!("{}?schema=other", server.url());
+        let (code, output) = run_command(&[
+            "storage",
+            "repair",
+            bucket,
+            "--journal",
+            mistyped,
+            "--accept-data-loss",
+        ]);
+
+        assert!(code == 3 && output.contains("has no segment yet"), "{output}");
+        assert_eq!(Broker::start(&cluster).await.consume_through("kept").await, ["kept"]);
+    });
 }
 
 impl Broker {
@@ -208,15 +233,18 @@ async fn repair_random_fault(seed: u64, has_bucket: bool) {
                 .await;
         }
         (2, true) => {
-            let path =
-                segment_files(dir.path()).into_iter().find(|it| contains(it, &in_segment)).unwrap();
+            let path = segment_files(dir.path())
+                .into_iter()
+                .find(|file| contains(file, &in_segment))
+                .unwrap();
             let mut bytes = fs::read(&path).unwrap();
-            let pos = bytes.windows(in_segment.len()).position(|it| it == in_segment.as_bytes());
+            let pos =
+                bytes.windows(in_segment.len()).position(|window| window == in_segment.as_bytes());
             bytes[pos.unwrap()] ^= 1;
             fs::write(path, bytes).unwrap();
         }
         (_, false) => {
-            _ = server.sql(&format!("DELETE FROM straum.objects WHERE key = {newest_key}")).await
+            server.sql(&format!("DELETE FROM straum.objects WHERE key = {newest_key}")).await;
         }
         (_, true) => fs::remove_file(segment_files(dir.path()).pop().unwrap()).unwrap(),
     }
@@ -237,7 +265,7 @@ async fn repair_random_fault(seed: u64, has_bucket: bool) {
         let losses = of_topic(&report["lost_records"]);
         losses
             .iter()
-            .any(|it| (bound(it, "first_offset")..=bound(it, "last_offset")).contains(offset))
+            .any(|loss| (bound(loss, "first_offset")..=bound(loss, "last_offset")).contains(offset))
     };
     assert!((end..STEPS).all(|offset| is_reported(&offset)), "{case}");
     let kept = (0..end).filter(|offset| !is_reported(offset));
