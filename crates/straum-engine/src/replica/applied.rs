@@ -188,7 +188,7 @@ impl AppliedState {
                 self.record_changes(command, outcome);
                 has_appends |= command.appended_log().is_some();
                 if conditions_hold {
-                    summary.has_changes |= !self.is_upkeep(command);
+                    summary.has_changes |= !self.is_maintenance(command);
                     summary.requests_freeze |= *command == FREEZE_REQUEST;
                 }
                 outcomes.push(outcome);
@@ -203,7 +203,7 @@ impl AppliedState {
     }
 
     /// Returns whether a command only keeps the journal running, so that its loss costs nothing.
-    fn is_upkeep(&self, command: &Command<'_>) -> bool {
+    fn is_maintenance(&self, command: &Command<'_>) -> bool {
         match *command {
             Command::SetRegister { name, .. } => {
                 name == SEGMENT_LIST_REGISTER

@@ -85,7 +85,7 @@ pub(crate) struct CommandVolume {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct EntrySummary {
     pub(crate) bytes: CommandVolume,
-    /// Whether the entry has more than the upkeep that an idle journal needs.
+    /// Whether the entry has more than the maintenance that an idle journal needs.
     pub(crate) has_changes: bool,
     pub(crate) requests_freeze: bool,
 }

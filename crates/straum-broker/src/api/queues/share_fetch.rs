@@ -290,7 +290,8 @@ impl Update {
         let push = |batch: &mut WriteBatch, log: &str, transitions: &Transitions| {
             let mut buffer = Vec::new();
             let ranges = ShareRanges::encode(transitions, &mut buffer);
-            let (member, session) = (&*self.member, self.session.id);
+            let member = &*self.member;
+            let session = self.session.id;
             let action = ShareAction::Update { member, session, rules, budget, ranges };
             batch.push(&Command::Share(ShareCommand { group: &group.id, log, action }));
         };
