@@ -90,6 +90,8 @@ pub struct Report {
     pub rollback: Option<Rollback>,
     /// The size of the retained payloads, in bytes.
     pub size_bytes: u64,
+    /// The time of the last intact entry, in Unix milliseconds. A copy has its source's time.
+    pub time_ms: u64,
 }
 
 /// Offsets of one log whose payloads are lost.

@@ -118,6 +118,7 @@ impl Assessment {
             losses,
             rollback: self.view.is_rolled_back().then(|| self.rollback(&topics)),
             size_bytes: retained_bytes(state),
+            time_ms: state.time_ms,
         }
     }
 

@@ -351,6 +351,21 @@ async fn repair_undoes_later_changes_and_their_records_can_be_produced_again() {
     assert!(fetched.ends_with(b"\xff\n\x0cvalue\n\x02\x02h\x01"), "{fetched:?}");
 }
 
+#[tokio::test]
+#[ignore = "slow"]
+async fn verify_reports_the_time_of_a_backup() {
+    let (location, _broker, _) = populate(false).await;
+    for is_bucket in [false, true] {
+        let backup = Location::new(is_bucket);
+        let (_, copied) = storage(&["copy", &location.argument(), &backup.argument()]);
+
+        let (_, verified) = storage(&["verify", &backup.argument()]);
+
+        assert!(copied["as_of_ms"].as_u64() > Some(0), "{copied}");
+        assert_eq!(verified["as_of_ms"], copied["as_of_ms"]);
+    }
+}
+
 /// The archive has a directory and a bucket. In each, 0.2.0 has repaired the loss of the entry with
 /// the second of three records, and has kept the third.
 #[tokio::test]

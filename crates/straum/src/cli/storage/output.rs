@@ -97,7 +97,7 @@ impl<W: Write> Printer<W> {
         report: &Report,
         quarantine: Option<Quarantine>,
     ) -> io::Result<()> {
-        let Report { damage, losses, rollback, size_bytes } = report;
+        let Report { damage, losses, rollback, size_bytes, time_ms } = report;
         if self.is_json {
             let damage = damage
                 .iter()
@@ -110,6 +110,7 @@ impl<W: Write> Printer<W> {
                 "has_unknown_losses": rollback.as_ref().is_some_and(|point| !point.is_extent_known),
                 "last_intact_point": rollback.as_ref().map(rollback_json),
                 "size_bytes": size_bytes,
+                "as_of_ms": time_ms,
                 "is_repaired": quarantine.is_some(),
                 "quarantine": quarantine.map(|quarantine| quarantine.to_string()),
             });
@@ -117,7 +118,11 @@ impl<W: Write> Printer<W> {
         }
         if damage.is_empty() {
             let size = HumanBytes(*size_bytes);
-            return writeln!(self.out, "{location} is intact: verified {size} of records");
+            let time = format_time(*time_ms);
+            return writeln!(
+                self.out,
+                "{location} is intact: verified {size} of records, as of {time}"
+            );
         }
 
         let dump_options = if let Some(quarantine) = quarantine {
@@ -178,7 +183,8 @@ impl<W: Write> Printer<W> {
         if let Some(rollback) = open_ended {
             writeln!(
                 out,
-                "Possibly lost records, of which nothing survives; their offsets may be assigned again:"
+                "Possibly lost records, because the journal may have continued; offsets that are \
+                 not listed above may be assigned again:"
             )?;
             for (log, end) in &rollback.log_ends {
                 writeln!(out, "  {}: from offset {end} on", format_log(log))?;
@@ -223,9 +229,11 @@ impl<W: Write> Printer<W> {
         }
         let copied = HumanBytes(copied_bytes);
         let size = HumanBytes(size_bytes);
+        let time = format_time(time_ms);
         writeln!(
             self.out,
-            "Copied {copied} in {elapsed:.1?}. {to} is complete and holds {size} of records"
+            "Copied {copied} in {elapsed:.1?}. {to} is complete and holds {size} of records, as of \
+             {time}"
         )
     }
 
