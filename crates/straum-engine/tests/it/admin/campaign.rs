@@ -149,6 +149,9 @@ impl Subject {
         };
         assert!(!repaired.has_read_errors);
         assert_eq!(repaired.metadata, expected.metadata);
+        let lost_letters = report.losses.iter().rfind(|loss| loss.log.topic == "dlq");
+        let lost_letters_end = lost_letters.map_or(0, |loss| loss.offsets.end);
+        assert_eq!(repaired.dead_letters_end, expected.dead_letters_end.max(lost_letters_end));
         let offset =
             |offsets: &BTreeMap<String, u64>, log: &str| offsets.get(log).copied().unwrap_or(0);
         let is_reported = |log: &str, offset: u64| {

@@ -419,6 +419,8 @@ pub(super) struct Contents {
     pub(super) committed: BTreeSet<Key>,
     pub(super) ends: BTreeMap<String, u64>,
     pub(super) metadata: Vec<String>,
+    /// The end offset of the log `dlq`, which belongs to no topic.
+    pub(super) dead_letters_end: u64,
     pub(super) has_read_errors: bool,
     /// The offsets before these are deleted.
     pub(super) starts: BTreeMap<String, u64>,
@@ -674,7 +676,9 @@ impl Journal {
         contents
             .metadata
             .extend(engine.transactions().map(|(id, state)| format!("{id} {state:?}")));
-        contents.metadata.push(format!("{:?}", crate::shares::observe(engine)));
+        let (share_partitions, [active, in_flight, dead_letters]) = crate::shares::observe(engine);
+        contents.metadata.push(format!("{share_partitions:?} {active} {in_flight}"));
+        contents.dead_letters_end = dead_letters;
         contents
     }
 }
