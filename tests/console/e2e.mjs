@@ -259,7 +259,9 @@ await test('the stuck group is reset past one message, and then to the end', asy
 await test("each broker's console shows the numbers that a client measures", async () => {
   for (let n = 1; n <= 8; n++) await admin.setOffsets({ groupId: `audit-${n}`, topic: 'orders', partitions: [0, 1, 2, 3, 4, 5].map(partition => ({ partition, offset: String(100 * n) })) })
   const topics = (await admin.fetchTopicMetadata()).topics.sort((a, b) => a.name.localeCompare(b.name))
-  const logs = await Promise.all(topics.map(({ name }) => measure(name)))
+  // One at a time: concurrent lookups of new topics overwrite each other in KafkaJS's metadata cache.
+  const logs = []
+  for (const { name } of topics) logs.push(await measure(name))
   const groupIds = (await admin.listGroups()).groups.map(group => group.groupId).sort()
   const groups = await Promise.all(groupIds.map(id => measure(id === 'ledger' ? 'payments' : 'orders', id)))
   const orderBytes = Array(6).fill(0)
