@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use straum_engine::admin::{self, AdminError, Report};
+use straum_engine::admin::{self, AdminError, Report, Rollback};
 use straum_engine::{Command, OpenError};
 use straum_test_scale::scaled;
 
@@ -42,6 +42,10 @@ struct Subject {
     older: Files,
     model: BTreeMap<u64, Contents>,
     last: Contents,
+    /// Whether the faults can destroy the time of the point. A directory has that time in a
+    /// segment's trailer and in the next file. Without both, the reported time is wrong, but the
+    /// state must still be one that has existed, with the reported log ends.
+    may_lose_time: bool,
 }
 
 impl Subject {
@@ -77,7 +81,14 @@ impl Subject {
             files.retain(|name, _| entry_position(name).is_none_or(|position| position + 1 >= end));
         }
         let last = journal.contents();
-        Self { is_bucket: location.is_bucket(), files, older, model: journal.model.unwrap(), last }
+        Self {
+            is_bucket: location.is_bucket(),
+            files,
+            older,
+            model: journal.model.unwrap(),
+            last,
+            may_lose_time: false,
+        }
     }
 
     fn last_journal_file(&self) -> &str {
@@ -137,15 +148,25 @@ impl Subject {
         (verdict, Some(report))
     }
 
+    /// Returns what readers observed at a reported point, or `None` before the first write.
+    fn model_at(&self, point: &Rollback, repaired: &Contents) -> Option<&Contents> {
+        let at_time = self.model.range(..=point.time_ms).next_back().map(|(_, contents)| contents);
+        if !self.may_lose_time || point.position == 0 {
+            return at_time;
+        }
+        let is_reported_end = |(log, end): (&String, &u64)| {
+            point.log_ends.iter().any(|(name, reported)| is_named(log, name) && reported == end)
+        };
+        at_time.into_iter().chain(self.model.values()).find(|contents| {
+            contents.metadata == repaired.metadata && contents.ends.iter().all(is_reported_end)
+        })
+    }
+
     fn check_state(&self, repaired: &Contents, report: &Report) {
         let empty = Location::new(true, &Files::new()).start(true).unwrap().contents();
         let expected = match &report.rollback {
             None => &self.last,
-            Some(point) => self
-                .model
-                .range(..=point.time_ms)
-                .next_back()
-                .map_or(&empty, |(_, contents)| contents),
+            Some(point) => self.model_at(point, repaired).unwrap_or(&empty),
         };
         assert!(!repaired.has_read_errors);
         assert_eq!(repaired.metadata, expected.metadata);
@@ -317,7 +338,8 @@ fn campaign_on_database() {
 fn campaign_with_several_corrupt_files() {
     let modes = [Mode::Directory, Mode::Bucket, Mode::Database];
     for (seed, mode) in (0..u64::from(scaled(2))).flat_map(|seed| modes.map(|mode| (seed, mode))) {
-        let subject = Subject::new(mode, seed, seed % 2 == 1);
+        let mut subject = Subject::new(mode, seed, seed % 2 == 1);
+        subject.may_lose_time = mode == Mode::Directory;
         let mut rng = fastrand::Rng::with_seed(seed);
         for _ in 0..10 {
             let mut files = subject.files.clone();
