@@ -5,6 +5,8 @@
 use std::cmp::Reverse;
 use std::iter;
 
+use futures_util::TryStreamExt;
+use futures_util::stream::FuturesUnordered;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::list_offsets_request::ListOffsetsPartition;
 use kafka_protocol::messages::list_offsets_response::{
@@ -22,6 +24,7 @@ use crate::api::records::READ_COMMITTED;
 use crate::api::records::stored_reads::{self, Found, StoredPartition};
 use crate::api::wire::{LEADER_EPOCH, NO_LEADER_EPOCH, saturating_i64};
 use crate::broker::Broker;
+use crate::limits::memory::READ_THREAD_BYTES;
 use crate::metadata::topics::Topic;
 
 /// Kafka's sentinel values for the timestamp field.
@@ -37,6 +40,9 @@ const FIRST_VERSION_WITH_LEADER_EPOCH: i16 = 4;
 const FIRST_VERSION_WITH_MAX_TIMESTAMP: i16 = 7;
 const FIRST_VERSION_WITH_EARLIEST_LOCAL: i16 = 8;
 const FIRST_VERSION_WITH_LATEST_TIERED: i16 = 9;
+
+/// The maximum number of partitions that a request searches at once.
+const MAX_CONCURRENT_SEARCHES: usize = 64;
 
 /// An offset for the response, and the timestamp of its record.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -100,26 +106,49 @@ pub(crate) async fn handle(
     let planned =
         call.server.broker.read_applied(move |broker| plan_lookups(broker, &context, &request));
 
-    let mut topics = Vec::new();
-    for TopicLookups { name, partitions } in planned.await? {
-        let mut responses = Vec::with_capacity(partitions.len());
-        for (index, lookup) in partitions {
-            let found = match lookup {
-                OffsetOrSearch::Resolved(found) => found,
-                OffsetOrSearch::ByTimestamp { partition, time_ms, visible_end } => {
-                    let found = find_by_timestamp(&call, partition, time_ms).await?;
-                    filter_visible_offset(visible_end, found)
-                }
-                OffsetOrSearch::ByMaxTimestamp { partition, time_ms, visible_end } => {
-                    let found = find_max_timestamp(&call, partition, time_ms).await?;
-                    filter_visible_offset(visible_end, found)
-                }
-            };
-            responses.push(partition_response(index, found, call.context.version));
+    let mut topics = planned.await?;
+    run_searches(&call, &mut topics).await?;
+
+    let to_response = |(index, lookup)| match lookup {
+        OffsetOrSearch::Resolved(found) => partition_response(index, found, call.context.version),
+        _ => unreachable!("all searches have run"),
+    };
+    let topics = topics.into_iter().map(|TopicLookups { name, partitions }| {
+        let responses = partitions.into_iter().map(to_response).collect();
+        ListOffsetsTopicResponse::default().with_name(name).with_partitions(responses)
+    });
+    Ok(ListOffsetsResponse::default().with_topics(topics.collect()))
+}
+
+/// Replaces all searches with their results. A search in a bucket takes several round trips, so as
+/// many run at once as the client has spare memory for.
+async fn run_searches(call: &ApiCall, topics: &mut [TopicLookups]) -> Result<(), CloseConnection> {
+    let spare_bytes = call.scope.memory.account().spare_response_bytes();
+    let concurrency = (2 * spare_bytes / READ_THREAD_BYTES).clamp(1, MAX_CONCURRENT_SEARCHES);
+    let mut running = FuturesUnordered::new();
+    for topic in topics {
+        for (_, lookup) in &mut topic.partitions {
+            if running.len() == concurrency {
+                running.try_next().await?;
+            }
+            running.push(resolve(call, lookup));
         }
-        topics.push(ListOffsetsTopicResponse::default().with_name(name).with_partitions(responses));
     }
-    Ok(ListOffsetsResponse::default().with_topics(topics))
+    running.try_collect().await
+}
+
+async fn resolve(call: &ApiCall, lookup: &mut OffsetOrSearch) -> Result<(), CloseConnection> {
+    let found = match *lookup {
+        OffsetOrSearch::Resolved(found) => found,
+        OffsetOrSearch::ByTimestamp { partition, time_ms, visible_end } => {
+            filter_visible_offset(visible_end, find_by_timestamp(call, partition, time_ms).await?)
+        }
+        OffsetOrSearch::ByMaxTimestamp { partition, time_ms, visible_end } => {
+            filter_visible_offset(visible_end, find_max_timestamp(call, partition, time_ms).await?)
+        }
+    };
+    *lookup = OffsetOrSearch::Resolved(found);
+    Ok(())
 }
 
 fn plan_lookups(
