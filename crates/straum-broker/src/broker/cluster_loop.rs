@@ -503,6 +503,7 @@ impl ClusterLoop {
             unreachable!("the broker is clustered")
         };
         let ClusterState { journal, membership, maintenance, .. } = &mut **cluster;
+        journal.adopt_cluster_version(image.cluster_version());
         if let Some(contacts) = membership.ping_if_due(now) {
             journal.broadcast(&ControlMessage::Ping(contacts));
         }

@@ -1,7 +1,7 @@
 //! Mutual authentication of brokers with a shared secret from the journal, and the MACs on
 //! subsequent messages. Only the connecting broker sends messages. This module does no I/O.
 
-use aws_lc_rs::hmac;
+use aws_lc_rs::{aead, hmac};
 use bytes::{Buf, BufMut, Bytes};
 use straum_engine::Engine;
 use subtle::ConstantTimeEq;
@@ -15,8 +15,8 @@ pub type ClusterSecret = [u8; 32];
 /// The size of a nonce, in bytes.
 const NONCE_BYTES: usize = 32;
 
-/// The size of a MAC (HMAC-SHA256), in bytes.
-pub(super) const MAC_BYTES: usize = 32;
+/// The size of an HMAC-SHA-256, in bytes.
+const HMAC_BYTES: usize = 32;
 
 /// The size of an instance id, in bytes.
 const ID_BYTES: usize = size_of::<i32>();
@@ -28,7 +28,40 @@ pub type HandshakeHello = [u8; 2 * ID_BYTES + NONCE_BYTES];
 pub type ChannelBinding = [u8; 32];
 
 /// The handshake response: another nonce, and a MAC under the secret.
-pub type HandshakeResponse = [u8; NONCE_BYTES + MAC_BYTES];
+pub type HandshakeResponse = [u8; NONCE_BYTES + HMAC_BYTES];
+
+/// The MAC of a message. The API version of the message's frame names it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[repr(i16)]
+pub enum MacAlgorithm {
+    /// HMAC-SHA-256, which every release accepts. It is slow without SHA instructions.
+    #[default]
+    HmacSha256 = 2,
+    /// The tag of ChaCha20-Poly1305 (RFC 8439), with the message as associated data and its
+    /// sequence number as the nonce. It needs cluster version 2.
+    Poly1305 = 3,
+}
+
+impl MacAlgorithm {
+    const ALL: [Self; 2] = [Self::HmacSha256, Self::Poly1305];
+
+    /// Returns the API version of the frames that have this MAC.
+    pub const fn api_version(self) -> i16 {
+        self as i16
+    }
+
+    /// Returns `None` for an unknown version. Versions 0 and 1 were unauthenticated.
+    pub(crate) fn from_api_version(version: i16) -> Option<Self> {
+        Self::ALL.into_iter().find(|algorithm| algorithm.api_version() == version)
+    }
+
+    fn size_bytes(self) -> usize {
+        match self {
+            Self::HmacSha256 => HMAC_BYTES,
+            Self::Poly1305 => aead::CHACHA20_POLY1305.tag_len(),
+        }
+    }
+}
 
 /// Returns 32 bytes, of which 244 bits are random.
 pub(crate) fn random_bytes() -> [u8; 32] {
@@ -118,36 +151,59 @@ pub fn verify_response(
     is_valid.then(|| PeerSession::new(initiator, secret, &transcript))
 }
 
-/// One end of an inter-broker connection. Both ends derive the same session key and count the
+/// One end of an inter-broker connection. Both ends derive the same session keys and count the
 /// messages. A valid MAC also proves that the sender knows the secret.
 pub struct PeerSession {
     /// The instance id of the broker that connected and sends the messages.
     pub(crate) initiator: i32,
     /// The secret that authenticated the connection.
     pub(crate) secret: ClusterSecret,
-    key: hmac::Key,
+    hmac_key: hmac::Key,
+    poly1305_key: Box<aead::LessSafeKey>,
+    /// The number of the next message. It never repeats, and so neither does a nonce.
     sequence: u64,
 }
 
 impl PeerSession {
+    #[expect(clippy::expect_used, reason = "fails only for a key of another size")]
     fn new(initiator: i32, secret: &ClusterSecret, transcript: &Transcript) -> Self {
-        let key = hmac_key(&transcript_mac(secret, "messages", transcript));
-        Self { initiator, secret: *secret, key, sequence: 0 }
+        let derive = |label| transcript_mac(secret, label, transcript);
+        let unbound = aead::UnboundKey::new(&aead::CHACHA20_POLY1305, &derive("poly1305"));
+        Self {
+            initiator,
+            secret: *secret,
+            hmac_key: hmac_key(&derive("messages")),
+            poly1305_key: Box::new(aead::LessSafeKey::new(unbound.expect("the key has 32 bytes"))),
+            sequence: 0,
+        }
     }
 
     /// Returns the MAC that precedes the next message.
-    pub fn sign(&mut self, message: &[u8]) -> [u8; 32] {
+    pub fn sign(&mut self, algorithm: MacAlgorithm, message: &[u8]) -> Vec<u8> {
         let number = self.sequence.to_be_bytes();
         self.sequence += 1;
-        sign(&self.key, &[&number, message])
+        match algorithm {
+            MacAlgorithm::HmacSha256 => sign(&self.hmac_key, &[&number, message]).into(),
+            MacAlgorithm::Poly1305 => self.poly1305_tag(number, message).as_ref().into(),
+        }
+    }
+
+    #[expect(clippy::expect_used, reason = "fails only for an overlong plaintext")]
+    fn poly1305_tag(&self, number: [u8; 8], message: &[u8]) -> aead::Tag {
+        let mut nonce = [0; aead::NONCE_LEN];
+        nonce[aead::NONCE_LEN - number.len()..].copy_from_slice(&number);
+        let nonce = aead::Nonce::assume_unique_for_key(nonce);
+        self.poly1305_key
+            .seal_in_place_separate_tag(nonce, aead::Aad::from(message), &mut [])
+            .expect("the plaintext is empty")
     }
 
     /// Verifies and strips the MAC. Returns `None` if this is not the sender's next message, in
     /// which case the connection must be closed.
-    pub(crate) fn verify(&mut self, signed: &Bytes) -> Option<Bytes> {
-        let (proof, message) = signed.split_first_chunk::<MAC_BYTES>()?;
-        let is_next: bool = self.sign(message).ct_eq(proof).into();
-        is_next.then(|| signed.slice(MAC_BYTES..))
+    pub(crate) fn verify(&mut self, algorithm: MacAlgorithm, signed: &Bytes) -> Option<Bytes> {
+        let (proof, message) = signed.split_at_checked(algorithm.size_bytes())?;
+        let is_next: bool = self.sign(algorithm, message).ct_eq(proof).into();
+        is_next.then(|| signed.slice(proof.len()..))
     }
 
     /// Returns whether no message has been sent yet. The first message is the sender's address, or
@@ -172,17 +228,18 @@ mod tests {
         [verify_response(&SECRET, &hello, &response, &NO_TLS).unwrap(), responder]
     }
 
-    fn signed_message(session: &mut PeerSession, message: &[u8]) -> Bytes {
-        [&session.sign(message), message].concat().into()
+    fn signed_message(session: &mut PeerSession, mac: MacAlgorithm, message: &[u8]) -> Bytes {
+        [&session.sign(mac, message), message].concat().into()
     }
 
     #[test]
     fn authenticated_messages_are_accepted_in_order() {
         let [mut initiator, mut responder] = session_pair();
         assert_eq!(responder.initiator, 2);
-        for message in ["address", "", "entry"] {
-            let signed = signed_message(&mut initiator, message.as_bytes());
-            assert_eq!(responder.verify(&signed).unwrap(), message);
+        let macs = MacAlgorithm::ALL.into_iter().cycle();
+        for (message, mac) in ["address", "", "", "entry"].into_iter().zip(macs) {
+            let signed = signed_message(&mut initiator, mac, message.as_bytes());
+            assert_eq!(responder.verify(mac, &signed).unwrap(), message);
         }
     }
 
@@ -192,8 +249,10 @@ mod tests {
         let (forged, mut impostor) = respond_to_hello(&[8; 32], 3, &hello, &NO_TLS).unwrap();
         assert!(verify_response(&SECRET, &hello, &forged, &NO_TLS).is_none());
         let (_, mut responder) = respond_to_hello(&SECRET, 3, &hello, &NO_TLS).unwrap();
-        assert!(responder.verify(&signed_message(&mut impostor, b"entry")).is_none());
-        assert!(responder.verify(&Bytes::from_static(b"entry")).is_none());
+        for mac in MacAlgorithm::ALL {
+            assert!(responder.verify(mac, &signed_message(&mut impostor, mac, b"entry")).is_none());
+            assert!(responder.verify(mac, &Bytes::from_static(b"entry")).is_none());
+        }
     }
 
     /// A man in the middle terminates TLS and relays the handshake between two connections.
@@ -224,26 +283,30 @@ mod tests {
 
     #[test]
     fn replayed_reordered_tampered_or_foreign_message_is_rejected() {
+        MacAlgorithm::ALL.into_iter().for_each(assert_forgeries_are_rejected);
+    }
+
+    fn assert_forgeries_are_rejected(mac: MacAlgorithm) {
         let [mut initiator, mut responder] = session_pair();
-        let first = signed_message(&mut initiator, b"one");
-        assert!(responder.verify(&first).is_some());
-        assert!(responder.verify(&first).is_none(), "replayed message");
+        let first = signed_message(&mut initiator, mac, b"one");
+        assert!(responder.verify(mac, &first).is_some());
+        assert!(responder.verify(mac, &first).is_none(), "replayed message");
 
         let [mut initiator, mut responder] = session_pair();
-        signed_message(&mut initiator, b"one");
+        signed_message(&mut initiator, mac, b"one");
         assert!(
-            responder.verify(&signed_message(&mut initiator, b"two")).is_none(),
+            responder.verify(mac, &signed_message(&mut initiator, mac, b"two")).is_none(),
             "skipped message"
         );
 
         let [_, mut responder] = session_pair();
-        assert!(responder.verify(&first).is_none(), "message from another session");
+        assert!(responder.verify(mac, &first).is_none(), "message from another session");
 
         for byte in 0..first.len() {
             let [mut initiator, mut responder] = session_pair();
-            let mut changed = signed_message(&mut initiator, b"one").to_vec();
+            let mut changed = signed_message(&mut initiator, mac, b"one").to_vec();
             changed[byte] ^= 1;
-            assert!(responder.verify(&changed.into()).is_none(), "byte {byte} was changed");
+            assert!(responder.verify(mac, &changed.into()).is_none(), "byte {byte} was changed");
         }
     }
 
@@ -255,8 +318,10 @@ mod tests {
         let proof = BASE64_STANDARD.decode("PA0qLwuGNgOZZ/obTlqABXMr5jOqz9bCPUvo34UEIAA=").unwrap();
         let response = [vec![2; 32], proof].concat().try_into().unwrap();
         let mut session = verify_response(&SECRET, &hello, &response, &[3; 32]).unwrap();
-        session.sign(b"first");
-        let mac = BASE64_STANDARD.encode(session.sign(b"second"));
+        session.sign(MacAlgorithm::HmacSha256, b"first");
+        let mac = BASE64_STANDARD.encode(session.sign(MacAlgorithm::HmacSha256, b"second"));
         assert_eq!(mac, "XaFy1/+Sj64zFg1On88oy1VjVurT1de1PDYpvPJPqlo=");
+        let mac = BASE64_STANDARD.encode(session.sign(MacAlgorithm::Poly1305, b"third"));
+        assert_eq!(mac, "XBv56AQie7hmENs5br9CJQ==");
     }
 }

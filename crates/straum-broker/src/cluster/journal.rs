@@ -24,10 +24,11 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
-use crate::cluster::handshake;
+use crate::cluster::handshake::{self, MacAlgorithm};
 use crate::cluster::history::{self, CheckError, JournalError, Lookahead};
 use crate::cluster::peer_connections::{ControlMessage, PeerConnections};
 use crate::limits::pool::{ClientKey, Permit, Pool};
+use crate::metadata::cluster_version::ClusterVersion;
 use crate::metadata::nodes::PeerAddress;
 use crate::metadata::registers::{BROKER_PREFIX, COORDINATOR_PREFIX, PEER_SECRET};
 
@@ -364,6 +365,13 @@ impl ClusterJournal {
     /// Sets the time of future entries. Brokers should agree on it, since retention depends on it.
     pub(crate) fn set_time(&mut self, now: Now) {
         self.replica.set_time(self.now_ns(), now.time_ms);
+    }
+
+    /// Starts to use the formats that the cluster's version allows. Call this periodically.
+    pub(crate) fn adopt_cluster_version(&mut self, version: ClusterVersion) {
+        if version.has_poly1305() {
+            self.peers.mac_algorithm = MacAlgorithm::Poly1305;
+        }
     }
 
     #[expect(clippy::cast_possible_truncation, reason = "64 bits hold 584 years")]

@@ -19,13 +19,16 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::cluster::handshake::{
-    self, ChannelBinding, ClusterSecret, HandshakeResponse, MAC_BYTES, PeerSession,
+    self, ChannelBinding, ClusterSecret, HandshakeResponse, MacAlgorithm, PeerSession,
 };
 use crate::cluster::tls;
 use crate::metadata::nodes::PeerAddress;
 
-/// The version of inter-broker messages. Earlier versions were unauthenticated.
-pub const PEER_API_VERSION: i16 = 2;
+/// The MAC of a connection's first message, which is sent whatever the cluster version is.
+pub const FIRST_MAC: MacAlgorithm = MacAlgorithm::HmacSha256;
+
+/// The API version of the hello and of the first message.
+pub const PEER_API_VERSION: i16 = FIRST_MAC.api_version();
 
 /// The size of a frame's header, after its length: the API key, the version, the correlation id,
 /// and the length of the client id.
@@ -73,6 +76,7 @@ type PeerMessage = Arc<[u8]>;
 /// A message that waits to be sent.
 struct QueuedMessage {
     message: PeerMessage,
+    algorithm: MacAlgorithm,
     /// The message's portion of [`MAX_QUEUED_BYTES`].
     _permit: OwnedSemaphorePermit,
 }
@@ -85,10 +89,10 @@ struct SendQueue {
 
 impl SendQueue {
     /// Queues a message, or drops it if the queue is full.
-    fn push(&self, message: PeerMessage) {
+    fn push(&self, message: PeerMessage, algorithm: MacAlgorithm) {
         let free_bytes = Arc::clone(&self.free_bytes);
         if let Ok(permit) = free_bytes.try_acquire_many_owned(lossless_cast(message.len())) {
-            self.sender.try_send(QueuedMessage { message, _permit: permit }).ok();
+            self.sender.try_send(QueuedMessage { message, algorithm, _permit: permit }).ok();
         }
     }
 }
@@ -144,6 +148,8 @@ pub(super) struct PeerConnections {
     /// The secret that authenticates all connections.
     secret: Option<ClusterSecret>,
     by_id: BTreeMap<i32, ConnectedPeer>,
+    /// The MAC of the messages that are sent from now on.
+    pub(super) mac_algorithm: MacAlgorithm,
 }
 
 /// The peers that were added and removed.
@@ -202,13 +208,13 @@ impl PeerConnections {
     pub(super) fn broadcast(&self, message: &ControlMessage) {
         let message = message.encode();
         for connected in self.by_id.values() {
-            connected.queue.push(Arc::clone(&message));
+            connected.queue.push(Arc::clone(&message), self.mac_algorithm);
         }
     }
 
     pub(super) fn send(&self, peer: Peer, message: PeerMessage) {
         if let Some(connected) = self.by_id.values().find(|connected| connected.peer == peer) {
-            connected.queue.push(message);
+            connected.queue.push(message, self.mac_algorithm);
         }
     }
 }
@@ -238,10 +244,10 @@ impl PeerConnection {
                 Ok(Ok((mut stream, mut session))) => {
                     was_connected = true;
                     while let Some(queued) = next_message(&mut messages, &mut stream).await {
-                        let message = &queued.message;
-                        let mac = session.sign(message);
-                        let sent = timeout(SEND_TIMEOUT, send_frame(&mut stream, &mac, message));
-                        if !matches!(sent.await, Ok(Ok(()))) {
+                        let QueuedMessage { message, algorithm, .. } = &queued;
+                        let mac = session.sign(*algorithm, message);
+                        let sent = send_frame(&mut stream, algorithm.api_version(), &mac, message);
+                        if !matches!(timeout(SEND_TIMEOUT, sent).await, Ok(Ok(()))) {
                             break;
                         }
                     }
@@ -293,13 +299,13 @@ pub async fn connect(
     };
 
     let hello = handshake::build_hello(own_id, peer.id);
-    send_frame(&mut stream, &[], &hello).await?;
+    send_frame(&mut stream, PEER_API_VERSION, &[], &hello).await?;
     stream.read_u64().await?; // The length, and correlation id 0.
     let mut response = [0; size_of::<HandshakeResponse>()];
     stream.read_exact(&mut response).await?;
     let session = handshake::verify_response(secret, &hello, &response, &binding);
     let mut session = session.ok_or(io::ErrorKind::PermissionDenied)?;
-    send_frame(&mut stream, &session.sign(message), message).await?;
+    send_frame(&mut stream, PEER_API_VERSION, &session.sign(FIRST_MAC, message), message).await?;
     Ok((stream, session))
 }
 
@@ -331,11 +337,16 @@ async fn next_message(
 
 /// Sends a message framed as a Kafka request: length, API key, version, correlation id 0 and no
 /// client id, followed by the MAC and the message.
-async fn send_frame(stream: &mut impl PeerStream, mac: &[u8], message: &[u8]) -> io::Result<()> {
-    let mut head = BytesMut::with_capacity(size_of::<u32>() + FRAME_HEADER_BYTES + MAC_BYTES);
+async fn send_frame(
+    stream: &mut impl PeerStream,
+    version: i16,
+    mac: &[u8],
+    message: &[u8],
+) -> io::Result<()> {
+    let mut head = BytesMut::with_capacity(size_of::<u32>() + FRAME_HEADER_BYTES + mac.len());
     head.put_u32(lossless_cast(FRAME_HEADER_BYTES + mac.len() + message.len()));
     head.put_i16(PEER_API_KEY);
-    head.put_i16(PEER_API_VERSION);
+    head.put_i16(version);
     head.put_i32(0); // The correlation id.
     head.put_i16(-1); // A null client id.
     head.put_slice(mac);
@@ -406,8 +417,8 @@ mod tests {
 
         let (mut broker, _) = listener.accept().await.unwrap();
         let mut session = accept_handshake(&mut broker, SECRET).await;
-        assert_eq!(session.verify(&receive(&mut broker).await).unwrap(), "here");
-        assert_eq!(session.verify(&receive(&mut broker).await).unwrap(), "entry");
+        assert_eq!(session.verify(FIRST_MAC, &receive(&mut broker).await).unwrap(), "here");
+        assert_eq!(session.verify(FIRST_MAC, &receive(&mut broker).await).unwrap(), "entry");
 
         let changes = connections.update(2, b"here", Some([9; 32]), &peers, &runtime, drop);
         assert_eq!((changes.removed.len(), changes.added.len()), (1, 1));
@@ -417,7 +428,7 @@ mod tests {
     #[tokio::test]
     async fn frames_and_control_messages_are_stable_across_releases() {
         let (mut sender, mut receiver) = tokio::io::duplex(64);
-        send_frame(&mut sender, b"mac", b"message").await.unwrap();
+        send_frame(&mut sender, PEER_API_VERSION, b"mac", b"message").await.unwrap();
         let mut frame = Vec::new();
         receiver.read_buf(&mut frame).await.unwrap();
         assert_eq!(frame, b"\0\0\0\x14ST\0\x02\0\0\0\0\xff\xffmacmessage");

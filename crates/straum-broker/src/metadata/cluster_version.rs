@@ -9,7 +9,7 @@
 //! | Version | Since | What it adds |
 //! |---|---|---|
 //! | 1 | 0.2.0 | |
-//! | 2 | 0.3.0 | An entry can request a segment, which bounds the time until an upload |
+//! | 2 | 0.3.0 | Entries that request a segment; Poly1305 between brokers |
 
 use straum_engine::{Engine, RegisterVersion};
 
@@ -81,6 +81,11 @@ impl ClusterVersion {
 
     /// Returns whether all brokers freeze their state at an entry that requests it.
     pub(crate) fn has_freeze_requests(self) -> bool {
+        self.level >= 2
+    }
+
+    /// Returns whether all brokers accept Poly1305 as the MAC of their messages.
+    pub(crate) fn has_poly1305(self) -> bool {
         self.level >= 2
     }
 

@@ -8,7 +8,7 @@ use kafka_protocol::messages::MetadataRequest;
 use object_store::memory::InMemory;
 use straum_broker::broker::{Broker, BrokerOptions};
 use straum_broker::cluster::handshake::{self, ChannelBinding, ClusterSecret};
-use straum_broker::cluster::peer_connections::{PEER_API_KEY, PEER_API_VERSION};
+use straum_broker::cluster::peer_connections::{FIRST_MAC, PEER_API_KEY, PEER_API_VERSION};
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
@@ -221,7 +221,10 @@ async fn peer_connection_skips_sasl_and_rejects_kafka_requests() {
         let large_message = vec![0; 100_000]; // Exceeds the unauthenticated frame size limit.
         for message in [&br#"{"host":"127.0.0.1","port":9}"#[..], &large_message] {
             client
-                .send(&peer_frame(PEER_API_VERSION, &[&signer.sign(message)[..], message].concat()))
+                .send(&peer_frame(
+                    PEER_API_VERSION,
+                    &[&signer.sign(FIRST_MAC, message)[..], message].concat(),
+                ))
                 .await;
         }
         let peers = |broker: &Broker| broker.membership().unwrap().peers(broker.now()).len();

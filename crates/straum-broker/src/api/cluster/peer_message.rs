@@ -6,15 +6,12 @@ use crate::api::call::{ApiCall, PendingResponse, ResponseFramer, ready_response}
 use crate::api::cluster::delegation::Delegation;
 use crate::api::error_codes::ResponseErrors;
 use crate::api::session::Session;
-use crate::cluster::handshake;
-use crate::cluster::peer_connections;
+use crate::cluster::handshake::{self, MacAlgorithm};
 
 /// Handles an inter-broker message. Returns `None` if the sender fails authentication, which closes
 /// the connection.
 pub(crate) async fn handle(call: &ApiCall, session: &mut Session) -> Option<PendingResponse> {
-    if call.context.version != peer_connections::PEER_API_VERSION {
-        return None;
-    }
+    let algorithm = MacAlgorithm::from_api_version(call.context.version)?;
     let broker = &call.server.broker;
     let Some(connection) = &mut session.peer else {
         let identity = broker
@@ -27,7 +24,7 @@ pub(crate) async fn handle(call: &ApiCall, session: &mut Session) -> Option<Pend
     };
 
     let is_introduction = connection.is_first_message();
-    let message = connection.verify(&call.body)?;
+    let message = connection.verify(algorithm, &call.body)?;
     if is_introduction && let Some(delegation) = Delegation::decode(&message) {
         let response = delegation.accept(&call.server, session)?;
         call.scope.memory.account().set_client(session.client.key());

@@ -12,7 +12,9 @@ use serde_json::{Value, json};
 use straum_broker::api::cluster::delegation::Delegation;
 use straum_broker::broker::BrokerOptions;
 use straum_broker::cluster::handshake::{self, PeerSession};
-use straum_broker::cluster::peer_connections::{self, PEER_API_KEY, PEER_API_VERSION, PeerStream};
+use straum_broker::cluster::peer_connections::{
+    self, FIRST_MAC, PEER_API_KEY, PEER_API_VERSION, PeerStream,
+};
 use straum_broker::metadata::clients;
 use straum_broker::metadata::nodes::PeerAddress;
 use straum_broker::net::listener::{ListenerConfig, anonymous_client};
@@ -190,7 +192,7 @@ async fn delegated_connection_has_the_permissions_of_its_user_and_none_of_a_brok
         let (mut stream, mut session) = delegate_to_alice(&broker).await;
         let ping = [0, 0];
         let header = [PEER_API_KEY, PEER_API_VERSION, 0, 0, -1].map(i16::to_be_bytes).concat();
-        let frame = [&header[..], &session.sign(&ping), &ping].concat();
+        let frame = [&header[..], &session.sign(FIRST_MAC, &ping), &ping].concat();
         stream.write_u32(frame.len().try_into().unwrap()).await.unwrap();
         stream.write_all(&frame).await.unwrap();
         stream.flush().await.unwrap();
