@@ -29,8 +29,8 @@ use std::ops::Range;
 
 use self::budget::LogBudget;
 use self::frames::{
-    ChunkPayloadIter, Frame, LONG_FRAME_FLAG, MAX_FRAME_HEADER_BYTES, OwnedFrames, Payload,
-    put_long_frame_header, read_frame,
+    ChunkPayloadIter, Frame, FramedPayload, LONG_FRAME_FLAG, MAX_FRAME_HEADER_BYTES, OwnedFrames,
+    Payload, put_long_frame_header, read_frame,
 };
 use self::thin_vec::ThinVec;
 use self::threshold::{PayloadMatch, SearchThreshold};
@@ -277,6 +277,24 @@ impl Chunk {
             bytes: self.end.bytes + object_size.unwrap_or(payload.len() as u32),
             time_ms,
         };
+    }
+
+    /// Appends a payload. If it does not fit, starts the next chunk, and returns the full one.
+    pub(crate) fn push_or_roll(&mut self, framed: &FramedPayload<'_>) -> Option<Self> {
+        let FramedPayload { payload, object_size } = framed;
+        let fits = self.can_fit(payload.bytes.len(), payload.count)
+            && object_size.is_none_or(|size_bytes| self.can_fit_object_ref(size_bytes));
+        let full = (!fits).then(|| {
+            let next = Self::new(self.next_offset(), self.log_byte_range().end);
+            std::mem::replace(self, next)
+        });
+        self.push(payload.bytes, *object_size, payload.count, payload.time_ms);
+        full
+    }
+
+    /// Returns whether the payloads are larger than their frames, as only references can be.
+    pub(crate) fn is_mostly_external(&self) -> bool {
+        self.end.bytes > self.end.pos
     }
 
     /// Reserves memory for a payload. A small chunk grows just enough; a larger one doubles.

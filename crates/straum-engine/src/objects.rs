@@ -29,7 +29,6 @@ use crate::offset::Offset;
 use crate::read::located::LocatedPayloads;
 use crate::read::{ChunkSlice, ColdLogId, ColdStorage, Payloads, RefResolver};
 use crate::sorted::SortedSegments;
-use crate::sorted::file::SortedSegment;
 
 /// A blocking interface to object storage that any thread may use.
 pub trait BlockingObjectStore: Debug + Send + Sync {
@@ -131,6 +130,12 @@ pub(crate) struct ExternalPayload {
 }
 
 impl ExternalPayload {
+    /// Returns the payload that a frame refers to, or `None` if the frame has the payload itself.
+    pub(crate) fn of(framed: &FramedPayload<'_>) -> Option<Self> {
+        let size_bytes = framed.object_size?;
+        Some(Self { pointer: PayloadPointer::decode(framed.payload.bytes)?, size_bytes })
+    }
+
     /// Returns the payload's byte range in its object.
     fn byte_range(&self) -> Range<u64> {
         let start = self.pointer.byte_offset;
@@ -238,52 +243,47 @@ impl RefResolver for ObjectColdStorage {
         true
     }
 
-    fn resolve(&self, payloads: Payloads) -> Result<Payloads, ReadError> {
-        let mut resolved = Payloads::default();
-        for mut slice in payloads.into_chunk_slices() {
-            if !slice.has_refs() {
-                resolved.push(slice);
-                continue;
-            }
-            match fetch_payloads(&slice, &*self.object_store) {
-                Ok(frames) => resolved.push(ChunkSlice::Copied(frames)),
-                Err(error) if !error.is_corruption() => return Err(error),
-                // Only a read that starts at the corrupt payload fails.
-                Err(_) if !resolved.is_empty() => break,
-                Err(error) => {
-                    // Retry with the slice's first payload alone, which may be intact.
-                    let second = slice.payloads().nth(1).ok_or(error)?.offset;
-                    slice.truncate_from(second);
-                    resolved.push(ChunkSlice::Copied(fetch_payloads(&slice, &*self.object_store)?));
-                    break;
-                }
-            }
+    fn resolve(&self, mut payloads: Payloads) -> Result<Payloads, ReadError> {
+        while payloads.chunk_slices().any(ChunkSlice::has_refs) {
+            let error = match fetch_payloads(&payloads, &*self.object_store) {
+                Err(error) if error.is_corruption() => error,
+                fetched => return fetched,
+            };
+            // Only a read that starts at the corrupt payload fails, so retry with the first half.
+            let half_count = payloads.iter().count().div_ceil(2);
+            let middle = payloads.iter().nth(half_count).ok_or(error)?.offset;
+            payloads.truncate_from(middle);
         }
-        Ok(resolved)
+        Ok(payloads)
     }
 }
 
-/// Returns the payloads of `slice`, fetching those that are stored in data objects.
+/// Replaces references with their payloads, which one read of the store fetches.
 fn fetch_payloads(
-    slice: &ChunkSlice,
+    payloads: &Payloads,
     object_store: &dyn BlockingObjectStore,
-) -> Result<OwnedFrames, ReadError> {
-    let mut pointers = Vec::new();
-    let mut payloads = slice.payloads();
-    while let Some(FramedPayload { payload, object_size }) = payloads.next_framed() {
-        let Some(size_bytes) = object_size else { continue };
-        let pointer = PayloadPointer::decode(payload.bytes).ok_or_else(|| ReadError::Corrupt {
-            file: "the journal".into(),
-            byte: payload.offset,
-        })?;
-        pointers.push(ExternalPayload { pointer, size_bytes });
-    }
+) -> Result<Payloads, ReadError> {
+    let all_frames = || {
+        payloads.chunk_slices().flat_map(|slice| {
+            let mut frames = slice.payloads();
+            std::iter::from_fn(move || frames.next_framed())
+        })
+    };
+    let decode = |framed: FramedPayload<'_>| {
+        let byte = framed.payload.offset;
+        ExternalPayload::of(&framed)
+            .ok_or_else(|| ReadError::Corrupt { file: "the journal".into(), byte })
+    };
+    let references = all_frames().filter(|framed| framed.object_size.is_some());
+    let pointers: Vec<_> = references.map(decode).collect::<Result<_, _>>()?;
 
+    let first_offset = payloads.chunk_slices().next().map_or(0, ChunkSlice::first_offset);
+    let size_bytes = payloads.chunk_slices().map(ChunkSlice::size_bytes).sum();
+    let mut frames = OwnedFrames::with_capacity(first_offset, all_frames().count(), size_bytes);
+    let mut remaining = all_frames();
     // Each fetched payload is preceded by the inline payloads since the previous reference.
-    let mut frames = OwnedFrames::with_capacity(slice.first_offset(), slice.size_bytes());
-    let mut payloads = slice.payloads();
     read_payloads(object_store, &pointers, &mut |bytes| {
-        while let Some(FramedPayload { payload, object_size }) = payloads.next_framed() {
+        for FramedPayload { payload, object_size } in remaining.by_ref() {
             if object_size.is_some() {
                 frames.push(payload.count, payload.time_ms, bytes);
                 break;
@@ -291,10 +291,13 @@ fn fetch_payloads(
             frames.push(payload.count, payload.time_ms, payload.bytes);
         }
     })?;
-    for payload in payloads {
+    for FramedPayload { payload, .. } in remaining {
         frames.push(payload.count, payload.time_ms, payload.bytes);
     }
-    Ok(frames)
+
+    let mut resolved = Payloads::default();
+    resolved.push(ChunkSlice::Copied(frames));
+    Ok(resolved)
 }
 
 /// A directory of sorted segments that are stored as objects.
@@ -350,35 +353,6 @@ impl ReadFile for SegmentObject {
     ) -> io::Result<()> {
         let part = (self.location, byte_offset..byte_offset + size_bytes as u64);
         self.object_store.read(&[part], &mut |bytes| buffer.extend_from_slice(bytes))
-    }
-}
-
-/// A sorted segment held in memory.
-#[derive(Clone, Debug)]
-pub(crate) struct InMemorySegment {
-    pub(crate) sorted: SortedSegment,
-    pub(crate) bytes: Arc<Vec<u8>>,
-}
-
-impl Directory for InMemorySegment {
-    type File = Self;
-
-    fn open(&self, _: &str) -> io::Result<Self> {
-        Ok(self.clone())
-    }
-
-    fn display_name(&self, name: &str) -> String {
-        key_of_segment_file(name)
-    }
-}
-
-impl ReadFile for InMemorySegment {
-    fn read_at(&self, byte_offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        let tail =
-            usize::try_from(byte_offset).ok().and_then(|byte_offset| self.bytes.get(byte_offset..));
-        let requested = tail.and_then(|bytes| bytes.get(..buffer.len()));
-        buffer.copy_from_slice(requested.ok_or(io::ErrorKind::UnexpectedEof)?);
-        Ok(())
     }
 }
 

@@ -102,7 +102,7 @@ use peers::PeerTracker;
 use proposal::Proposal;
 use read_barriers::BarrierReason;
 use request_buffer::RequestBuffer;
-use rewriting::PendingRewrite;
+use rewriting::{PendingRewrite, RewriteInstances};
 use runs::{EntryRunBuilder, RUN_ENTRIES};
 use segment_upload::SegmentUpload;
 use segments::{CommandVolume, FREEZE_REQUEST};
@@ -182,8 +182,10 @@ pub struct Replica {
     list_update_id: CommitGroupId,
     /// Rewritten segments that are not yet in the segment list.
     pending_rewrite: Option<PendingRewrite>,
-    /// The position after the last segment that this replica rewrote on its own.
-    last_rewritten_end: Option<Position>,
+    /// `None` until the first rewrite.
+    rewrite_instances: Option<RewriteInstances>,
+    /// The first position of the last segment that this replica rewrote to free space.
+    last_reclaimed_position: Position,
     obsolete_segments: ObsoleteSegments,
     /// Whether this replica created the most recently applied entry.
     created_last_entry: bool,
@@ -269,7 +271,8 @@ impl Replica {
             segment_upload: SegmentUpload::default(),
             list_update_id: CommitGroupId { instance: !settings.instance, number: 0 },
             pending_rewrite: None,
-            last_rewritten_end: None,
+            rewrite_instances: None,
+            last_reclaimed_position: 0,
             obsolete_segments: ObsoleteSegments::default(),
             created_last_entry: false,
             retained_entries: objects

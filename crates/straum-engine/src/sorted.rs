@@ -240,6 +240,7 @@ impl<F: Directory> SortedSegments<F> {
             while from < row.summary.next_offset && !budget.is_exhausted() {
                 let max_bytes = budget.remaining_bytes().min(MAX_READ_BYTES);
                 let initial_from = from;
+                let max_bytes = row.scale_to_stored_bytes(max_bytes);
                 for chunk in reader.read_stored_chunks(&row, from, max_bytes)? {
                     from = match chunk {
                         StoredChunk::InWal(payload) if !is_eager => {

@@ -9,9 +9,6 @@ pub(super) const MAX_FRAME_HEADER_BYTES: usize = 5 + 1 + 5 + 5 + 10;
 /// The lowest bit of a frame's first varint. If it is set, the header has further fields.
 pub(super) const LONG_FRAME_FLAG: u8 = 1;
 
-/// The number of frame headers that [`OwnedFrames::with_capacity`] leaves room for.
-const EXPECTED_FRAMES: usize = 16;
-
 /// A payload that was read from a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Payload<'a> {
@@ -101,10 +98,10 @@ pub(crate) struct OwnedFrames {
 }
 
 impl OwnedFrames {
-    /// Creates an empty buffer with capacity for a few payloads that total `size_bytes`.
+    /// Creates an empty buffer with capacity for `count` payloads that total `size_bytes`.
     #[expect(clippy::cast_possible_truncation, reason = "bounded by the size of a read")]
-    pub(crate) fn with_capacity(first_offset: Offset, size_bytes: u64) -> Self {
-        let capacity = size_bytes as usize + EXPECTED_FRAMES * MAX_FRAME_HEADER_BYTES;
+    pub(crate) fn with_capacity(first_offset: Offset, count: usize, size_bytes: u64) -> Self {
+        let capacity = size_bytes as usize + count * MAX_FRAME_HEADER_BYTES;
         Self {
             first_offset,
             next_offset: first_offset,

@@ -1,16 +1,20 @@
 //! Decides which segments to merge, from their sizes alone.
 //!
 //! Small segments are merged eight at a time, until they exceed 128 MiB. Merging those again would
-//! write every payload once more, so that happens only while the segment list is long. Merging ends
-//! when no two neighbors fit into one segment, so the segments then average over 512 MiB.
+//! write every pointer once more, so that happens only while the segment list is long. Merging ends
+//! when no two neighbors fit into one segment, so the segments then average over 1.5 GiB.
 
 use std::ops::Range;
 
 /// The maximum number of segments merged at once.
 pub(super) const MERGE_FAN_IN: usize = 8;
 
-/// The maximum size of a segment, in bytes, the same as on disk.
-const MAX_SEGMENT_BYTES: u64 = 1 << 30;
+/// The maximum size of a segment that a tiered merge takes, in bytes.
+const MAX_TIERED_BYTES: u64 = 128 << 20;
+
+/// The maximum size of a merged segment, in bytes. Positions within a log's payloads have 32 bits,
+/// and pointers can grow when they are rewritten.
+const MAX_SEGMENT_BYTES: u64 = 3 << 30;
 
 /// The number of newest segments that only tiered merges take. Otherwise a large segment would be
 /// written again for every few small ones that follow it.
@@ -36,9 +40,8 @@ pub(super) fn select_merge(
 /// Selects small segments of similar sizes. The smallest come first, since they shorten the list
 /// fastest. Among those, the oldest come first, so that none is stranded between larger ones.
 fn select_tier(segments: &[MergeCandidate]) -> Option<Range<usize>> {
-    let is_small = |segment: &MergeCandidate| {
-        segment.is_readable && segment.copied_bytes <= MAX_SEGMENT_BYTES / MERGE_FAN_IN as u64
-    };
+    let is_small =
+        |segment: &MergeCandidate| segment.is_readable && segment.copied_bytes <= MAX_TIERED_BYTES;
     // The largest input is at most half of all inputs, which bounds write amplification.
     let is_balanced = |window: &[MergeCandidate]| {
         let sizes = window.iter().map(|segment| segment.size_bytes);
@@ -97,11 +100,11 @@ mod tests {
     #[test]
     fn segments_grow_large_whatever_the_write_rate_and_the_size_of_the_state() {
         for (burst, snapshot_mib) in [(1, 0), (15, 0), (100, 0), (15, 200)] {
-            for (is_list_long, min_mib, max_writes) in [(false, 128, 3), (true, 512, 4)] {
+            for (is_list_long, min_mib, max_writes) in [(false, 128, 3), (true, 1_536, 5)] {
                 let mut segments = Vec::new();
                 let mut new_bytes = 0;
                 let mut written_bytes = 0;
-                for number in 1..=6_000 {
+                for number in 1..=12_000 {
                     let bytes = 8 * MIB + number * number % 1_000 * 1_000;
                     segments.push(segment(bytes, snapshot_mib * MIB));
                     new_bytes += bytes;

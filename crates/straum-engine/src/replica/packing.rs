@@ -1,194 +1,234 @@
-//! Repacks data objects so that the payloads of each log are contiguous. A replica uploads recent
-//! payloads of all logs as one object, so one log is spread over many objects and reading it takes
-//! one request per object. Packing merges many objects into one, grouped by log. In the segment,
-//! only the pointers change. Packing also moves live payloads out of mostly dead objects, so that
-//! those can be deleted.
+//! Moves a segment's payloads to new data objects. In the segment, only the pointers change.
+//!
+//! Packing frees the objects that are less than half live. In a bucket, it also makes each log's
+//! payloads contiguous: a replica uploads the recent payloads of all logs as one object, so reading
+//! one log would take a request for each object.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::chunk::frames::FramedPayload;
 use crate::chunk::{Chunk, ChunkCursor};
 use crate::errors::ReadError;
 use crate::objects::{
-    BlockingObjectStore, DataObjectId, ExternalPayload, InMemorySegment, PayloadPointer,
-    read_payloads,
+    BlockingObjectStore, DataObjectId, ExternalPayload, PayloadPointer, read_payloads,
 };
-use crate::replica::rewriting::segment_key;
 use crate::replica::segments::DataObjectRange;
-use crate::sorted::file::{NamedRow, SegmentReader, SortedSegment};
-use crate::sorted::merging::{LogStartLookup, SegmentMerge};
-use crate::sorted::writer::SegmentWriter;
 
 /// The mean bytes per log in an object above which reads are efficient enough without packing.
 const MIN_CONTIGUOUS_BYTES: u64 = 256 * 1024;
 
-/// The maximum number of objects merged into one. All have their logs in the same order, so only
-/// one block of each needs to be in memory.
-const MAX_SOURCE_OBJECTS: usize = 64;
+/// An object of this size has been packed before, and is not copied again to make it contiguous.
+const PACKED_OBJECT_BYTES: u64 = 32 << 20;
 
-/// The maximum number of object ranges that a long-lived segment references. The segment list must
-/// name them all.
+/// The maximum number of objects that are read side by side. All have their logs in the same order,
+/// so only one block of each needs to be in memory.
+const MAX_GROUP_OBJECTS: usize = 64;
+
+/// The maximum number of object ranges that a segment references, unless it has more instances.
+/// The segment list must name them all.
 pub(crate) const MAX_OBJECT_RANGES: usize = 64;
 
 /// At most one in this many objects of the retained ranges may be there only to bridge a gap.
 const MAX_BRIDGED_ONE_IN: u64 = 4;
 
-/// The maximum size of a packed object, in bytes.
-const MAX_PACKED_OBJECT_BYTES: u64 = 512 << 20;
+/// Approximately how much one job moves at most. Merges wait for it, and the pointers are in memory.
+const MAX_MOVED_BYTES: u64 = 2 << 30;
+const MAX_MOVED_PAYLOADS: u64 = 1 << 18;
 
-/// The number of payload bytes read or moved per step.
-const STEP_BYTES: u64 = 4 << 20;
+/// The number of payload bytes moved per step.
+pub(super) const STEP_BYTES: u64 = 4 << 20;
 
-/// A packed segment and the data objects that it references.
-#[derive(Debug)]
-pub(super) struct PackedSegment {
-    pub(super) segment: InMemorySegment,
-    pub(super) data_objects: Vec<DataObjectRange>,
+/// Where a rewrite creates data objects.
+#[derive(Clone, Copy)]
+pub(super) struct ObjectTarget<'a> {
+    pub(super) object_store: &'a dyn BlockingObjectStore,
+    pub(super) instance: u64,
+    /// The instance's next unused object number.
+    pub(super) next_number: &'a AtomicU64,
+    /// The size at which an object ends, in bytes.
+    pub(super) object_bytes: u64,
 }
 
-/// A data object that the segment references.
+impl ObjectTarget<'_> {
+    pub(super) fn start_object(&self) -> OpenObject {
+        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
+        let id = DataObjectId { instance: self.instance, number };
+        OpenObject { id, size_bytes: 0, unwritten: Vec::new() }
+    }
+}
+
+/// A data object that is being written.
+pub(super) struct OpenObject {
+    pub(super) id: DataObjectId,
+    pub(super) size_bytes: u64,
+    /// The end of the object, which has not been passed to the store yet.
+    pub(super) unwritten: Vec<u8>,
+}
+
+impl OpenObject {
+    pub(super) fn push(&mut self, payload: &[u8]) -> PayloadPointer {
+        let DataObjectId { instance, number } = self.id;
+        let pointer = PayloadPointer::new(instance, number, self.size_bytes, payload);
+        self.size_bytes += payload.len() as u64;
+        self.unwritten.extend_from_slice(payload);
+        pointer
+    }
+
+    /// Takes the unwritten bytes, or returns `None` if there are none.
+    pub(super) fn take_part(&mut self) -> Option<Vec<u8>> {
+        Some(std::mem::take(&mut self.unwritten)).filter(|part| !part.is_empty())
+    }
+}
+
+/// The live payloads of a data object.
 #[derive(Clone, Copy, Debug, Default)]
 struct SourceObject {
-    /// The total size of the referenced payloads, in bytes.
     live_bytes: u64,
-    /// The number of logs that these payloads belong to.
-    logs: u64,
-    /// The index of the packed object that replaces it.
-    target_index: usize,
+    payload_count: u32,
+    /// The number of logs that the payloads belong to.
+    log_count: u32,
+    /// The slot of the last of these logs.
+    last_slot: Option<u32>,
 }
 
-/// The data objects that a segment references.
-type SourceObjects = BTreeMap<DataObjectId, SourceObject>;
+/// The data objects that a segment's live payloads are in.
+#[derive(Debug, Default)]
+pub(super) struct ObjectSurvey(BTreeMap<DataObjectId, SourceObject>);
 
-/// Which data objects of a segment are packed, and which stay as they are.
-struct PackingPlan {
-    sources: SourceObjects,
-    retained: Vec<DataObjectRange>,
-}
-
-/// A packed object that replaces several source objects. It yields the pointers to its payloads in
-/// order.
-#[derive(Debug)]
-struct TargetObject {
-    instance: u64,
-    number: u64,
-    byte_offset: u64,
-    crcs: std::vec::IntoIter<u32>,
-}
-
-impl TargetObject {
-    fn next_pointer(&mut self, size_bytes: u32) -> Option<PayloadPointer> {
-        let Self { instance, number, byte_offset, .. } = *self;
-        self.byte_offset += u64::from(size_bytes);
-        Some(PayloadPointer { instance, number, byte_offset, crc: self.crcs.next()? })
-    }
-}
-
-/// Packs the payloads of a segment into objects of a new instance, and returns the segment with
-/// updated pointers. Returns `None` if nothing needs to move. Blocks on object storage.
-pub(super) fn pack_segment(
-    segment: &InMemorySegment,
-    starts: &LogStartLookup<'_>,
-    instance: u64,
-    object_store: &dyn BlockingObjectStore,
-) -> Result<Option<PackedSegment>, ReadError> {
-    let reader = segment.sorted.open_without_wal(segment)?;
-    let PackingPlan { sources, retained: mut data_objects } = plan_packing(&reader, object_store)?;
-    if sources.is_empty() {
-        return Ok(None);
-    }
-
-    let mut targets = Vec::new();
-    while sources.values().any(|source| source.target_index == targets.len()) {
-        targets.push(write_packed_object(
-            &reader,
-            &sources,
-            instance,
-            targets.len(),
-            object_store,
-        )?);
-    }
-
-    // The merge visits the pointers in the order in which their payloads were packed.
-    let mut is_complete = true;
-    let mut relocate = |chunk: Chunk| {
-        rewrite_pointers(&chunk, |pointer, size_bytes| {
-            let Some(source) = sources.get(&pointer.object()) else {
-                return pointer;
-            };
-            let new_pointer = targets
-                .get_mut(source.target_index)
-                .and_then(|target| target.next_pointer(size_bytes));
-            is_complete &= new_pointer.is_some();
-            new_pointer.unwrap_or(pointer)
-        })
-    };
-    let mut merge = SegmentMerge::new(segment, &[Arc::new(segment.sorted)])?;
-    let mut writer = SegmentWriter::in_memory(merge.header, segment.sorted.trailer.generation);
-    let trailer = loop {
-        if let Some(trailer) = merge.write_next_with(starts, &mut writer, &mut relocate)? {
-            break trailer;
-        }
-    };
-    if !is_complete || targets.iter().any(|target| target.crcs.len() > 0) {
-        return Err(ReadError::Corrupt { file: segment_key(&segment.sorted), byte: 0 });
-    }
-
-    let sorted = SortedSegment { header: merge.header, trailer };
-    let segment = InMemorySegment { sorted, bytes: Arc::new(writer.into_bytes()) };
-    data_objects.push(DataObjectRange { instance, first: 1, last: targets.len() as u64 });
-    Ok(Some(PackedSegment { segment, data_objects }))
-}
-
-fn plan_packing(
-    reader: &SegmentReader<InMemorySegment>,
-    object_store: &dyn BlockingObjectStore,
-) -> Result<PackingPlan, ReadError> {
-    let mut sources = SourceObjects::new();
-    let mut last = None;
-    for_each_external_payload(reader, |slot, payload| {
-        let object = payload.pointer.object();
-        let source = sources.entry(object).or_default();
+impl ObjectSurvey {
+    /// Adds a payload of the log in `slot`. The payloads of a log must be added together.
+    pub(super) fn add(&mut self, slot: u32, payload: ExternalPayload) {
+        let source = self.0.entry(payload.pointer.object()).or_default();
         source.live_bytes += u64::from(payload.size_bytes);
-        source.logs += u64::from(last.replace((slot, object)) != Some((slot, object)));
-    })?;
+        source.payload_count += 1;
+        source.log_count += u32::from(source.last_slot.replace(slot) != Some(slot));
+    }
 
-    let is_contiguous = |bytes: u64, logs: u64| bytes / MIN_CONTIGUOUS_BYTES >= logs;
-    let total_bytes = sources.values().map(|source| source.live_bytes).sum();
-    let total_logs = sources.values().map(|source| source.logs).sum();
-    let retain_all = is_contiguous(total_bytes, total_logs) || sources.len() == 1;
-    let contiguous: Vec<_> = sources
-        .iter()
-        .filter(|(_, source)| retain_all || is_contiguous(source.live_bytes, source.logs))
-        .collect();
-    let retained = retained_ranges(&mostly_live_objects(&contiguous, object_store)?);
+    pub(super) fn objects(&self) -> BTreeSet<DataObjectId> {
+        self.0.keys().copied().collect()
+    }
 
-    sources.retain(|object, _| {
-        !retained.iter().any(|range| range.contains(object.instance, object.number))
-    });
-    assign_targets(&mut sources);
-    Ok(PackingPlan { sources, retained })
+    /// Selects the objects whose payloads move. Blocks on object storage.
+    pub(super) fn plan(
+        &self,
+        target: ObjectTarget<'_>,
+        needs_contiguity: bool,
+    ) -> Result<PackingPlan, ReadError> {
+        let is_contiguous = |bytes: u64, logs: u64| bytes / MIN_CONTIGUOUS_BYTES >= logs;
+        let total_bytes = self.0.values().map(|source| source.live_bytes).sum();
+        let total_logs = self.0.values().map(|source| u64::from(source.log_count)).sum();
+        let is_scattered =
+            needs_contiguity && self.0.len() > 1 && !is_contiguous(total_bytes, total_logs);
+        // What an earlier job has moved stays while it is live, so a series of jobs comes to an end.
+        let was_moved = |object: &DataObjectId| object.instance == target.instance;
+        let may_stay = |(object, source): &(&DataObjectId, &SourceObject)| {
+            !is_scattered
+                || was_moved(object)
+                || source.live_bytes >= PACKED_OBJECT_BYTES
+                || is_contiguous(source.live_bytes, source.log_count.into())
+        };
+        let candidates: Vec<_> = self.0.iter().filter(may_stay).collect();
+        let mostly_live = mostly_live_objects(&candidates, target.object_store)?;
+        let retained = retained_ranges(&mostly_live);
+        let stays = |object: &DataObjectId| {
+            retained.iter().any(|range| range.contains(object.instance, object.number))
+                || was_moved(object) && mostly_live.contains(object)
+        };
+
+        let mut plan = PackingPlan::default();
+        let mut moved_bytes = 0;
+        let mut moved_payloads = 0;
+        for (object, source) in self.0.iter().filter(|(object, _)| !stays(object)) {
+            if moved_bytes >= MAX_MOVED_BYTES || moved_payloads >= MAX_MOVED_PAYLOADS {
+                plan.is_partial = true;
+                break;
+            }
+            moved_bytes += source.live_bytes;
+            moved_payloads += u64::from(source.payload_count);
+            plan.group_of.insert(*object, plan.group_of.len() / MAX_GROUP_OBJECTS);
+        }
+        plan.groups.resize(plan.group_of.len().div_ceil(MAX_GROUP_OBJECTS), VecDeque::new());
+        Ok(plan)
+    }
 }
 
-/// Divides the source objects, in order, among as few packed objects as the limits allow.
-fn assign_targets(sources: &mut SourceObjects) {
-    let mut target_index = 0;
-    let mut count = 0;
-    let mut bytes = 0;
-    for source in sources.values_mut() {
-        if count == MAX_SOURCE_OBJECTS
-            || (count > 0 && bytes + source.live_bytes > MAX_PACKED_OBJECT_BYTES)
-        {
-            target_index += 1;
-            count = 0;
-            bytes = 0;
-        }
-        count += 1;
-        bytes += source.live_bytes;
-        source.target_index = target_index;
+/// The payloads that move. They are [added](Self::add), [written](Self::write), and then
+/// [relocated](Self::relocate) in the order in which they were added.
+#[derive(Debug, Default)]
+pub(super) struct PackingPlan {
+    /// For each object whose payloads move, an index into `groups`.
+    group_of: BTreeMap<DataObjectId, usize>,
+    /// The payloads of the objects that are read side by side.
+    groups: Vec<VecDeque<ExternalPayload>>,
+    /// Whether further objects are left to another job.
+    pub(super) is_partial: bool,
+}
+
+impl PackingPlan {
+    pub(super) fn is_empty(&self) -> bool {
+        self.group_of.is_empty()
     }
+
+    /// Adds a payload, if it moves.
+    pub(super) fn add(&mut self, payload: ExternalPayload) {
+        if let Some(group) = self.group_of.get(&payload.pointer.object()) {
+            self.groups[*group].push_back(payload);
+        }
+    }
+
+    /// Copies the payloads to new objects. Blocks on object storage.
+    pub(super) fn write(&mut self, target: ObjectTarget<'_>) -> Result<(), ReadError> {
+        for group in &mut self.groups {
+            let mut remaining = group.make_contiguous();
+            while !remaining.is_empty() {
+                let count = count_fitting(remaining, target.object_bytes);
+                let (payloads, rest) = remaining.split_at_mut(count);
+                write_object(payloads, target)?;
+                remaining = rest;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the new pointer of the next payload, or `None` if the payload stays.
+    pub(super) fn relocate(&mut self, payload: ExternalPayload) -> Option<PayloadPointer> {
+        let group = self.group_of.get(&payload.pointer.object())?;
+        let moved = self.groups[*group].pop_front();
+        let size_bytes = moved.map(|moved| moved.size_bytes);
+        assert_eq!(size_bytes, Some(payload.size_bytes), "each scan visits the same payloads");
+        moved.map(|moved| moved.pointer)
+    }
+}
+
+/// Returns how many of the first payloads fit into `max_bytes`. The first always does.
+fn count_fitting(payloads: &[ExternalPayload], max_bytes: u64) -> usize {
+    let mut total_bytes = 0;
+    let fitting = payloads.iter().enumerate().take_while(|(index, payload)| {
+        total_bytes += u64::from(payload.size_bytes);
+        *index == 0 || total_bytes <= max_bytes
+    });
+    fitting.count()
+}
+
+/// Copies payloads to one new object, and updates their pointers.
+fn write_object(
+    payloads: &mut [ExternalPayload],
+    target: ObjectTarget<'_>,
+) -> Result<(), ReadError> {
+    let mut object = target.start_object();
+    let mut pointers = Vec::new();
+    target.object_store.create(object.id.location(), &mut || {
+        let remaining = &payloads[pointers.len()..];
+        let step = &remaining[..count_fitting(remaining, STEP_BYTES)];
+        read_payloads(target.object_store, step, &mut |bytes| pointers.push(object.push(bytes)))?;
+        Ok(object.take_part())
+    })?;
+    assert_eq!(pointers.len(), payloads.len(), "the store has taken all parts");
+    for (payload, pointer) in payloads.iter_mut().zip(pointers) {
+        payload.pointer = pointer;
+    }
+    Ok(())
 }
 
 /// Returns ranges that cover the objects to retain. To limit their number, ranges may bridge gaps
@@ -197,15 +237,19 @@ fn assign_targets(sources: &mut SourceObjects) {
 fn retained_ranges(objects: &BTreeSet<DataObjectId>) -> Vec<DataObjectRange> {
     // One range is left for the packed objects.
     let ranges = DataObjectRange::covering(objects, MAX_OBJECT_RANGES - 1);
-    let count: u64 = ranges.iter().map(|range| range.last - range.first + 1).sum();
-    let bridged_count = count - objects.len() as u64;
-    if ranges.len() < MAX_OBJECT_RANGES && bridged_count <= count / MAX_BRIDGED_ONE_IN {
+    if has_few_gaps(&ranges, objects) {
         return ranges;
     }
     let mut ranges = DataObjectRange::covering(objects, usize::MAX);
     ranges.sort_by_key(|range| Reverse(range.last - range.first));
     ranges.truncate(MAX_OBJECT_RANGES - 1);
     ranges
+}
+
+/// Returns whether the ranges that cover `objects` keep few other objects from being deleted.
+pub(super) fn has_few_gaps(ranges: &[DataObjectRange], objects: &BTreeSet<DataObjectId>) -> bool {
+    let count: u64 = ranges.iter().map(|range| range.last - range.first + 1).sum();
+    count - objects.len() as u64 <= count / MAX_BRIDGED_ONE_IN
 }
 
 /// Returns the objects in which at least half of the bytes are referenced.
@@ -228,69 +272,6 @@ fn mostly_live_objects(
     Ok(live.map(|((object, _), _)| **object).collect())
 }
 
-fn write_packed_object(
-    reader: &SegmentReader<InMemorySegment>,
-    sources: &SourceObjects,
-    instance: u64,
-    target_index: usize,
-    object_store: &dyn BlockingObjectStore,
-) -> Result<TargetObject, ReadError> {
-    let mut remaining = Vec::new();
-    for_each_external_payload(reader, |_, payload| {
-        let source = sources.get(&payload.pointer.object());
-        if source.is_some_and(|source| source.target_index == target_index) {
-            remaining.push(payload);
-        }
-    })?;
-
-    let number = target_index as u64 + 1;
-    let mut remaining = &remaining[..];
-    let mut byte_offset = 0;
-    let mut crcs = Vec::new();
-    object_store.create(DataObjectId { instance, number }.location(), &mut || {
-        let mut step_bytes = 0;
-        let fitting = remaining.iter().take_while(|payload| {
-            let is_first = step_bytes == 0;
-            step_bytes += u64::from(payload.size_bytes);
-            is_first || step_bytes <= STEP_BYTES
-        });
-        let (step, rest) = remaining.split_at(fitting.count());
-        remaining = rest;
-        let mut bytes = Vec::new();
-        read_payloads(object_store, step, &mut |payload| {
-            crcs.push(PayloadPointer::new(instance, number, byte_offset, payload).crc);
-            byte_offset += payload.len() as u64;
-            bytes.extend_from_slice(payload);
-        })?;
-        Ok((!step.is_empty()).then_some(bytes))
-    })?;
-    Ok(TargetObject { instance, number, byte_offset: 0, crcs: crcs.into_iter() })
-}
-
-/// Calls `visit` with every referenced payload and the slot of its log, always in the same order.
-fn for_each_external_payload(
-    reader: &SegmentReader<InMemorySegment>,
-    mut visit: impl FnMut(u32, ExternalPayload),
-) -> Result<(), ReadError> {
-    for block_index in 0..reader.sorted.trailer.block_count() {
-        let Some(block) = reader.read_row_block(block_index)? else { break };
-        for NamedRow { slot, log: row, .. } in reader.decode_rows(&block)? {
-            let mut from = row.first_offset;
-            loop {
-                let chunks = reader.read_chunks(&row, from, STEP_BYTES)?;
-                for payload in chunks.iter().flat_map(external_payloads) {
-                    visit(slot, payload);
-                }
-                match chunks.last().map(Chunk::next_offset) {
-                    Some(next) if next > from && next < row.summary.next_offset => from = next,
-                    _ => break,
-                }
-            }
-        }
-    }
-    Ok(())
-}
-
 /// Returns the payloads of `chunk` that are stored in a data object.
 pub(crate) fn external_payloads(chunk: &Chunk) -> impl Iterator<Item = ExternalPayload> {
     external_payloads_from(chunk, chunk.start_cursor())
@@ -303,165 +284,12 @@ pub(super) fn external_payloads_from(
 ) -> impl Iterator<Item = ExternalPayload> {
     let mut payloads = chunk.payloads(&from, &chunk.end_cursor());
     let frames = std::iter::from_fn(move || payloads.next_framed());
-    frames.filter_map(|framed| {
-        let pointer = PayloadPointer::decode(framed.payload.bytes)?;
-        Some(ExternalPayload { pointer, size_bytes: framed.object_size? })
-    })
-}
-
-/// Returns the payloads of `chunk` with each pointer mapped through `relocate`.
-fn rewrite_pointers(
-    chunk: &Chunk,
-    mut relocate: impl FnMut(PayloadPointer, u32) -> PayloadPointer,
-) -> Vec<Chunk> {
-    let mut chunks = vec![Chunk::new(chunk.first_offset(), chunk.log_byte_range().start)];
-    let mut payloads = chunk.payloads(&chunk.start_cursor(), &chunk.end_cursor());
-    let mut encoded_pointer = Vec::new();
-    while let Some(FramedPayload { payload, object_size }) = payloads.next_framed() {
-        let mut bytes = payload.bytes;
-        if let Some(size_bytes) = object_size
-            && let Some(pointer) = PayloadPointer::decode(payload.bytes)
-        {
-            encoded_pointer.clear();
-            relocate(pointer, size_bytes).encode(&mut encoded_pointer);
-            bytes = &encoded_pointer;
-        }
-        if let Some(last) = chunks.last()
-            && !last.can_fit(bytes.len(), payload.count)
-        {
-            chunks.push(Chunk::new(last.next_offset(), last.log_byte_range().end));
-        }
-        if let Some(last) = chunks.last_mut() {
-            last.push(bytes, object_size, payload.count, payload.time_ms);
-        }
-    }
-    chunks
+    frames.filter_map(|framed| ExternalPayload::of(&framed))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::chunk::PayloadLocation;
-    use crate::chunk::budget::LogBudget;
-    use crate::command::{Append, Command, PayloadRef};
-    use crate::identity::JournalId;
-    use crate::objects::location::ObjectLocation;
-    use crate::objects::{InMemoryObjectStore, ObjectColdStorage};
-    use crate::read::{ColdLogId, ColdStorage};
-    use crate::replica::segments::encode_segment;
-    use crate::sorted::format::SortedHeader;
-    use crate::sorted::merging::log_start_lookup;
-    use crate::state::State;
-
-    const LOGS: [&str; 3] = ["a", "b", "c"];
-
-    fn test_payload(log: &str, object: u64) -> Vec<u8> {
-        format!("{log} {object} ").repeat(50).into_bytes()
-    }
-
-    /// Builds a segment whose logs have one payload in each of many objects.
-    fn scattered_segment(objects: u64, store: &InMemoryObjectStore) -> (State, InMemorySegment) {
-        let contents =
-            (1..=objects).map(|object| LOGS.map(|log| (log, test_payload(log, object))).to_vec());
-        build_segment(&contents.collect::<Vec<_>>(), store)
-    }
-
-    /// Builds a segment from data objects, each given as a list of log names and payloads.
-    fn build_segment(
-        objects: &[Vec<(&str, Vec<u8>)>],
-        store: &InMemoryObjectStore,
-    ) -> (State, InMemorySegment) {
-        let mut state = State::default();
-        for (number, payloads) in (1..).zip(objects) {
-            let mut object = Vec::new();
-            for (log, payload) in payloads {
-                let mut pointer = Vec::new();
-                PayloadPointer::new(1, number, object.len() as u64, payload).encode(&mut pointer);
-                let append = Append::new(log, &pointer);
-                let size_bytes = u32::try_from(payload.len()).unwrap();
-                state.apply(
-                    &Command::AppendRef(PayloadRef { append, size_bytes }),
-                    PayloadLocation::Memory,
-                );
-                object.extend(payload);
-            }
-            store
-                .objects
-                .lock()
-                .unwrap()
-                .insert(ObjectLocation::Data { instance: 1, number }, object);
-        }
-        let sync = state.logs.begin_sync();
-        state.logs.finish_sync(sync);
-        state.freeze();
-        let journal_id = JournalId::new([1; 16]);
-        let header = SortedHeader {
-            journal_id,
-            retained_wal_bytes: 0,
-            base: None,
-            first_position: 0,
-            base_time_ms: 0,
-            previous_checksum: 0,
-        };
-        let (sorted, bytes) = encode_segment(
-            &state,
-            header,
-            crate::predecessor::JournalEnd { position: objects.len() as u64, checksum: 0 },
-        );
-        (state, InMemorySegment { sorted, bytes: Arc::new(bytes) })
-    }
-
-    #[test]
-    fn packing_merges_objects_and_preserves_payloads() {
-        let store = Arc::new(InMemoryObjectStore::default());
-        let (state, segment) = scattered_segment(200, &store);
-        let packed =
-            pack_segment(&segment, &log_start_lookup(&state), 7, &*store).unwrap().unwrap();
-        let last = 200_u64.div_ceil(MAX_SOURCE_OBJECTS as u64);
-        assert_eq!(packed.data_objects, [DataObjectRange { instance: 7, first: 1, last }]);
-
-        store
-            .objects
-            .lock()
-            .unwrap()
-            .retain(|location, _| !matches!(location, ObjectLocation::Data { instance: 1, .. }));
-        let InMemorySegment { sorted, bytes } = packed.segment;
-        let first_position = 0;
-        let generation = sorted.trailer.generation;
-        let location = ObjectLocation::Segment { first_position, generation };
-        store.objects.lock().unwrap().insert(location, Arc::unwrap_or_clone(bytes));
-        let mut cold_storage = ObjectColdStorage::new(store);
-        cold_storage.sorted.push(sorted);
-        for log in LOGS {
-            let (slot, log_state) = state.logs.find(log).unwrap();
-            let cold = ColdLogId { slot, id: log_state.id, start_offset: 0 };
-            let payloads =
-                cold_storage.locate(&cold, 0, LogBudget::unlimited()).unwrap().read_all().unwrap();
-            let read = payloads.iter().map(|payload| payload.bytes.to_vec());
-            assert!(read.eq((1..=200).map(|object| test_payload(log, object))));
-        }
-    }
-
-    #[test]
-    fn corrupt_payload_fails_packing() {
-        let store = InMemoryObjectStore::default();
-        let (state, segment) = scattered_segment(10, &store);
-        store
-            .objects
-            .lock()
-            .unwrap()
-            .get_mut(&ObjectLocation::Data { instance: 1, number: 5 })
-            .unwrap()[9] ^= 1;
-        let error = pack_segment(&segment, &log_start_lookup(&state), 7, &store).unwrap_err();
-        assert!(matches!(error, ReadError::Corrupt { .. }), "{error}");
-    }
-
-    #[test]
-    fn single_object_is_not_repacked() {
-        let store = InMemoryObjectStore::default();
-        let (state, segment) = scattered_segment(1, &store);
-        assert!(pack_segment(&segment, &log_start_lookup(&state), 7, &store).unwrap().is_none());
-    }
 
     #[test]
     fn retained_ranges_bridge_small_gaps_or_keep_longest() {
@@ -476,32 +304,5 @@ mod tests {
         assert!(count(|number| !number.is_multiple_of(10)) >= 900);
         assert_eq!(count(|number| number.is_multiple_of(2)), 63);
         assert_eq!(count(|number| number > 600 || number.is_multiple_of(2)), 401 + 62);
-    }
-
-    #[test]
-    fn contiguous_object_is_retained_unless_mostly_dead() {
-        let store = InMemoryObjectStore::default();
-        let large = vec![1; 300_000];
-        let small = vec![2; 1_000];
-        let objects: Vec<_> = (1..=9)
-            .map(|number| match number % 3 {
-                0 => vec![("a", large.clone())],
-                1 => vec![("b", large.clone())],
-                _ => vec![("b", small.clone()), ("c", small.clone())],
-            })
-            .collect();
-        let (state, segment) = build_segment(&objects, &store);
-        let dead = ObjectLocation::Data { instance: 1, number: 4 };
-        store.objects.lock().unwrap().get_mut(&dead).unwrap().extend(vec![3; 400_000]);
-        let mut packed =
-            pack_segment(&segment, &log_start_lookup(&state), 7, &store).unwrap().unwrap();
-        packed.data_objects.sort_by_key(|range| (range.instance, range.first));
-        let range = |instance, first, last| DataObjectRange { instance, first, last };
-        let expected = [range(1, 1, 1), range(1, 3, 3), range(1, 6, 7), range(1, 9, 9)];
-        assert_eq!(packed.data_objects[..4], expected);
-        assert_eq!(packed.data_objects[4..], [range(7, 1, 1)]);
-        let moved =
-            store.objects.lock().unwrap()[&ObjectLocation::Data { instance: 7, number: 1 }].len();
-        assert_eq!(moved, large.len() + 6 * small.len());
     }
 }

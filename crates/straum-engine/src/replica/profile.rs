@@ -6,6 +6,9 @@ use super::{MILLISECOND_NS, SECOND_NS};
 /// bytes. A larger entry would stall the journal.
 pub(super) const MAX_DATABASE_REQUEST_BYTES: usize = 4 << 20;
 
+/// For a payload below this size, in bytes, a reference would save little.
+pub(super) const MIN_EXTERNAL_PAYLOAD_BYTES: usize = 256;
+
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
 
@@ -60,7 +63,7 @@ impl JournalProfile {
     /// Returns the minimum size of a payload that is moved to a data object, in bytes. For a
     /// smaller payload a reference saves little, but no buffered payload may reach a database.
     pub(super) fn min_external_payload_bytes(self) -> usize {
-        if self.has_database() { 1 } else { 256 }
+        if self.has_database() { 1 } else { MIN_EXTERNAL_PAYLOAD_BYTES }
     }
 
     /// Returns the minimum timeout of a forwarded commit group. With a database, a busy peer's
@@ -77,6 +80,18 @@ impl JournalProfile {
         } else {
             BUCKET_TAKEOVER_NS
         }
+    }
+
+    /// Returns whether reads are slow unless each log's payloads are contiguous. A database serves
+    /// many small ranges with one statement.
+    pub(super) fn needs_contiguous_logs(self) -> bool {
+        self != Self::Database
+    }
+
+    /// Returns the size at which a rewrite ends a data object, in bytes. A database takes an object
+    /// in one statement.
+    pub(super) fn rewritten_object_bytes(self) -> u64 {
+        if self == Self::Database { 1 << 20 } else { 512 << 20 }
     }
 
     /// Returns the number of segments up to which none are merged. In a database, a merge would

@@ -1,31 +1,36 @@
-//! Rewrites sorted segments. It merges adjacent segments, omitting truncated payloads and deleted
-//! logs, packs the payloads of each log together, and deletes the oldest segment once it has no
-//! live data. The work runs on another thread and takes effect when the segment list is updated.
+//! Rewrites sorted segments, for one of three [purposes](Purpose), and drops the oldest segment once
+//! it has no live data. The work runs on another thread, and takes effect when the segment list is
+//! updated.
 //!
 //! A job steps over a segment whose live payloads it cannot read. Corruption that affects nothing
 //! live is dropped unread (`sorted/inference.rs`).
 
+mod builder;
+#[cfg(test)]
+mod tests;
+
 use std::cell::RefCell;
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use super::Replica;
+use self::builder::{BuiltSegment, Relocation, SegmentBuilder, SegmentScan};
 use super::format::CommitGroupId;
 use super::merge_policy::{MERGE_FAN_IN, MergeCandidate, select_merge};
-use super::packing::{MAX_OBJECT_RANGES, external_payloads, pack_segment};
+use super::packing::{MAX_OBJECT_RANGES, ObjectSurvey, ObjectTarget, PackingPlan, has_few_gaps};
 use super::segments::{DataObjectRange, ListedSegment, SegmentList, SegmentListSize};
-use crate::chunk::Chunk;
+use super::{JournalProfile, Replica};
 use crate::command::RegisterVersion;
 use crate::errors::ReadError;
 use crate::lock::lock;
 use crate::objects::location::ObjectLocation;
-use crate::objects::{BlockingObjectStore, DataObjectId, InMemorySegment, SegmentObjectDirectory};
+use crate::objects::{BlockingObjectStore, SegmentObjectDirectory};
 use crate::offset::Position;
 use crate::sorted::file::{NamedRow, Rows, SortedSegment};
 use crate::sorted::inference::infer_dead_rows;
-use crate::sorted::merging::{LogStart, LogStartLookup, SegmentMerge, SourcePosition};
-use crate::sorted::writer::SegmentWriter;
+use crate::sorted::merging::LogStart;
+use crate::state::instances::FINAL_COMMIT_GROUP;
 
 /// The number of newest segments that are never rewritten, because a rewrite drops the snapshot.
 /// Replicas start from the newest segment. If that one is lost, a repair starts from the other.
@@ -37,15 +42,12 @@ const MERGE_PRIORITY_THRESHOLD: usize = 2 * MERGE_FAN_IN;
 /// The segment list is long once it has this fraction of its limit.
 const LONG_LIST_DIVISOR: usize = 8;
 
-/// The maximum [`copied_bytes`] of a segment that is packed. Packing holds it in memory.
-const MAX_PACKABLE_BYTES: u64 = 64 << 20;
+/// A merge moves inline payloads to data objects if it copies at least this many full segments.
+/// Smaller objects would make later reads slow.
+const MIN_EXTRACTED_SEGMENTS: u64 = 4;
 
-/// The part size for uploading a segment, in bytes.
-const PART_BYTES: usize = 8 << 20;
-
-/// How far a merge reads ahead in each of its sources, and in what steps, in bytes.
-const READAHEAD_BYTES: u64 = 3 << 20;
-const READAHEAD_STEP_BYTES: u64 = 1 << 20;
+/// A segment of pointers is cheap to rewrite, so this fraction of dead payloads is enough.
+const CHEAP_REWRITE_FRACTION: f64 = 1.0 / 8.0;
 
 /// One in this many jobs tries to merge the segments that earlier jobs could not read.
 const RETRY_UNREADABLE_ONE_IN: u64 = 32;
@@ -53,19 +55,53 @@ const RETRY_UNREADABLE_ONE_IN: u64 = 32;
 /// Generations are chosen below this bound, because a repair needs room for higher generations.
 pub(crate) const GENERATION_LIMIT: u32 = 1 << 31;
 
+/// Why segments are rewritten. Every rewrite omits truncated payloads and deleted logs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Purpose {
+    /// To shorten the list. Payloads leave the segments for data objects, so that they are copied by
+    /// only one merge.
+    Merge,
+    /// To pack the data objects of a segment that is not [packed](ListedSegment::is_packed).
+    Pack,
+    /// To free the space of deleted payloads.
+    Reclaim,
+}
+
+/// The instance under which a replica rewrites for one purpose. It protects a job's objects from
+/// garbage collection as it would a replica's: once it is terminated, they can no longer be listed.
+///
+/// The jobs of a purpose advance through the list, so the objects of adjacent segments get adjacent
+/// numbers. The list then needs one range for all of them, however many there are.
+#[derive(Debug)]
+pub(super) struct RewriteInstance {
+    id: u64,
+    next_object: AtomicU64,
+    next_commit_group: AtomicU64,
+}
+
+impl RewriteInstance {
+    fn new(id: u64) -> Arc<Self> {
+        Arc::new(Self { id, next_object: 1.into(), next_commit_group: 1.into() })
+    }
+}
+
+/// An instance for each [`Purpose`].
+pub(super) type RewriteInstances = [Arc<RewriteInstance>; 3];
+
 /// A rewrite job that can run on any thread.
 #[derive(Debug)]
 pub struct SegmentRewriteJob {
     object_store: Arc<dyn BlockingObjectStore>,
+    profile: JournalProfile,
+    /// The size of a full segment before any merge, in bytes.
+    segment_bytes: u64,
     list: SegmentList,
-    /// Whether there are enough segments to merge some.
-    may_merge: bool,
     list_size: SegmentListSize,
-    /// The position after the last segment that this replica rewrote on its own.
-    resume_at: Option<Position>,
-    /// An instance dedicated to this job. It protects the job's objects from garbage collection as
-    /// it would a replica's: once the instance is terminated, they can no longer be listed.
-    instance: u64,
+    /// The position from which payloads will probably be deleted next.
+    resume_at: Position,
+    instances: RewriteInstances,
+    /// The source of the job's random choices.
+    seed: u64,
     /// The start of each log, keyed by slot and id.
     starts: HashMap<(u32, u64), LogStart>,
     /// The segments in `list`.
@@ -79,7 +115,8 @@ pub struct SegmentRewriteJob {
 /// The result of a [`SegmentRewriteJob`], to be applied to the segment list.
 #[derive(Debug)]
 pub struct RewrittenSegments {
-    instance: u64,
+    purpose: Purpose,
+    instance: Arc<RewriteInstance>,
     epoch: u64,
     /// The replaced segments, which are adjacent in the list.
     sources: Vec<ObjectLocation>,
@@ -93,8 +130,6 @@ pub(super) struct PendingRewrite {
     rewritten: RewrittenSegments,
     /// The list version that the last attempt was conditional on.
     version: RegisterVersion,
-    /// The commit group number of the last attempt, or 0 before the first.
-    number: u64,
 }
 
 /// The live and total payload bytes of a segment. `live` is 0 only if no payload is live.
@@ -134,27 +169,50 @@ impl SegmentRewriteJob {
             return Ok(None);
         }
         if self.step_over(self.estimate_live_bytes(0))?.is_some_and(|oldest| oldest.live == 0.0) {
-            return Ok(Some(self.build_result(0..1, None)));
+            return Ok(Some(self.build_result(Purpose::Reclaim, 0..1, None)));
         }
-        if let Some(range) = self.select_segments()
-            && let Some(rewritten) = self.step_over(self.rewrite_range(range, false))?
-        {
-            return Ok(Some(rewritten));
+        if let Some(range) = self.select_segments() {
+            let is_merge = range.len() > 1;
+            let result =
+                if is_merge { self.merge(range) } else { self.pack(range.start, Purpose::Pack) };
+            if let Some(rewritten) = self.step_over(result)? {
+                return Ok(Some(rewritten));
+            }
         }
-        // Check whether a segment is mostly dead. Payloads tend to expire in order, so the segment
-        // after the last rewritten segment is the best guess.
-        let next =
-            older.iter().position(|sorted| Some(sorted.header.first_position) == self.resume_at);
-        for index in next.into_iter().chain([self.random_index(older.len())]) {
-            if let Some(segment) = self.step_over(self.estimate_live_bytes(index))?
-                && (segment.live < segment.total / 2.0 || segment.has_corrupt_rows)
-                && let Some(rewritten) =
-                    self.step_over(self.rewrite_range(index..index + 1, true))?
-            {
+
+        // Payloads tend to expire in order: in the oldest segment, or where they did last.
+        let last = older.partition_point(|sorted| sorted.trailer.end_position <= self.resume_at);
+        let guesses = BTreeSet::from([0, last, last + 1, self.random_index(older.len())]);
+        for mut index in guesses.range(..older.len()).copied() {
+            if !self.is_worth_reclaiming(index)? {
+                continue;
+            }
+            while index > 0 && self.is_readable(index - 1) && self.is_worth_reclaiming(index - 1)? {
+                index -= 1;
+            }
+            if let Some(rewritten) = self.step_over(self.pack(index, Purpose::Reclaim))? {
                 return Ok(Some(rewritten));
             }
         }
         Ok(None)
+    }
+
+    fn is_readable(&self, index: usize) -> bool {
+        !lock(&self.unreadable).contains(&segment_key(&self.segments[index]))
+    }
+
+    /// Returns whether rewriting a segment would free more than it writes.
+    #[expect(clippy::cast_precision_loss, reason = "only an estimate")]
+    fn is_worth_reclaiming(&self, index: usize) -> Result<bool, ReadError> {
+        let Some(segment) = self.step_over(self.estimate_live_bytes(index))? else {
+            return Ok(false);
+        };
+        let dead = segment.total - segment.live;
+        let is_cheap = !self.list.segments[index].data_objects.is_empty()
+            && dead > copied_bytes(&self.segments[index]) as f64;
+        Ok(dead > segment.live
+            || is_cheap && dead > segment.total * CHEAP_REWRITE_FRACTION
+            || segment.has_corrupt_rows)
     }
 
     /// Returns how many of the oldest segments may be rewritten or dropped.
@@ -191,10 +249,8 @@ impl SegmentRewriteJob {
         Ok(rows)
     }
 
-    /// Picks a random index below `count`, so that a job that always fails does not block the
-    /// others.
     fn random_index(&self, count: usize) -> usize {
-        usize::try_from(self.instance % count.max(1) as u64).unwrap_or(0)
+        usize::try_from(self.seed % count.max(1) as u64).unwrap_or(0)
     }
 
     /// Selects adjacent segments to merge, or one segment to pack.
@@ -208,19 +264,20 @@ impl SegmentRewriteJob {
         };
         let candidates: Vec<_> = segments.iter().map(to_candidate).collect();
         let is_long = self.list_size.bytes > self.list_size.limit_bytes / LONG_LIST_DIVISOR;
-        let merge = select_merge(&candidates, is_long).filter(|_| self.may_merge);
+        let may_merge = self.list.segments.len() > self.profile.unmerged_segments();
+        let merge = select_merge(&candidates, is_long).filter(|_| may_merge);
 
         // Packing adds data objects to the list, so a full or long list is merged first.
         if self.list_size.is_full() || merge.is_some() && segments.len() > MERGE_PRIORITY_THRESHOLD
         {
             return merge;
         }
-        let needs_packing = |index: &usize| {
-            let MergeCandidate { copied_bytes, is_readable, .. } = candidates[*index];
-            !segments[*index].is_packed && copied_bytes <= MAX_PACKABLE_BYTES && is_readable
-        };
+        let needs_packing =
+            |index: &usize| !segments[*index].is_packed && candidates[*index].is_readable;
         let packable: Vec<_> = (0..segments.len()).filter(needs_packing).collect();
-        packable.get(self.random_index(packable.len())).map(|index| *index..index + 1).or(merge)
+        // The oldest comes first, but one that always fails must not block the others.
+        let choice = if unreadable.is_empty() { 0 } else { self.random_index(packable.len()) };
+        packable.get(choice).map(|index| *index..index + 1).or(merge)
     }
 
     fn log_start(&self, slot: u32, id: u64) -> Option<LogStart> {
@@ -265,6 +322,7 @@ impl SegmentRewriteJob {
 
     fn build_result(
         &self,
+        purpose: Purpose,
         range: Range<usize>,
         replacement: Option<ListedSegment>,
     ) -> RewrittenSegments {
@@ -273,144 +331,126 @@ impl SegmentRewriteJob {
             .iter()
             .map(|listed| segment_location(&listed.sorted))
             .collect();
-        RewrittenSegments { instance: self.instance, epoch: self.list.epoch, sources, replacement }
+        let instance = Arc::clone(&self.instances[purpose as usize]);
+        RewrittenSegments { purpose, instance, epoch: self.list.epoch, sources, replacement }
     }
 
-    fn rewrite_range(
+    fn target(&self, purpose: Purpose) -> ObjectTarget<'_> {
+        let instance = &self.instances[purpose as usize];
+        ObjectTarget {
+            object_store: &*self.object_store,
+            instance: instance.id,
+            next_number: &instance.next_object,
+            object_bytes: self.profile.rewritten_object_bytes(),
+        }
+    }
+
+    fn merge(&self, range: Range<usize>) -> Result<RewrittenSegments, ReadError> {
+        let mut is_packed = true;
+        let mut total_bytes = 0;
+        for index in range.clone() {
+            // Once the pointers to deleted payloads are gone, only packing can find their space.
+            is_packed &= self.list.segments[index].is_packed && !self.has_dead_pointers(index)?;
+            total_bytes += copied_bytes(&self.segments[index]);
+        }
+        let relocation = if total_bytes / MIN_EXTRACTED_SEGMENTS >= self.segment_bytes {
+            Relocation::Inline(self.target(Purpose::Merge))
+        } else {
+            Relocation::None
+        };
+
+        let BuiltSegment { sorted, referenced_objects } =
+            self.upload(range.clone(), relocation, Purpose::Merge)?;
+        let data_objects = DataObjectRange::covering(&referenced_objects, MAX_OBJECT_RANGES);
+        is_packed &= has_few_gaps(&data_objects, &referenced_objects);
+        let merged = ListedSegment { sorted, data_objects, is_packed };
+        Ok(self.build_result(Purpose::Merge, range, Some(merged)))
+    }
+
+    fn has_dead_pointers(&self, index: usize) -> Result<bool, ReadError> {
+        if self.list.segments[index].data_objects.is_empty() {
+            return Ok(false);
+        }
+        let SegmentUtilization { live, total, has_corrupt_rows } =
+            self.estimate_live_bytes(index)?;
+        Ok(total - live >= 1.0 || has_corrupt_rows)
+    }
+
+    /// Packs the data objects of one segment. The segment is read up to three times, because it may
+    /// be far larger than the memory.
+    fn pack(&self, index: usize, purpose: Purpose) -> Result<RewrittenSegments, ReadError> {
+        let listed = &self.list.segments[index];
+        let range = index..index + 1;
+        let mut survey = ObjectSurvey::default();
+        if !listed.data_objects.is_empty() {
+            let scan = SegmentScan::new(self, range.clone())?;
+            scan.for_each_external_payload(|slot, payload| survey.add(slot, payload))?;
+        }
+        // If a data object is corrupt, the segment's payloads stay where they are.
+        let plan = self.step_over(self.move_payloads(index, &survey, purpose))?.unwrap_or_default();
+
+        let is_packed = !plan.is_partial && (listed.is_packed || purpose == Purpose::Pack);
+        let built = if plan.is_empty() && purpose == Purpose::Pack {
+            BuiltSegment { sorted: listed.sorted, referenced_objects: survey.objects() }
+        } else {
+            drop(survey);
+            self.upload(range.clone(), Relocation::Packed(plan), purpose)?
+        };
+        let data_objects = DataObjectRange::covering(&built.referenced_objects, MAX_OBJECT_RANGES);
+        let packed = ListedSegment { sorted: built.sorted, data_objects, is_packed };
+        Ok(self.build_result(purpose, range, Some(packed)))
+    }
+
+    fn move_payloads(
+        &self,
+        index: usize,
+        survey: &ObjectSurvey,
+        purpose: Purpose,
+    ) -> Result<PackingPlan, ReadError> {
+        let needs_contiguity = purpose == Purpose::Pack && self.profile.needs_contiguous_logs();
+        let mut plan = survey.plan(self.target(purpose), needs_contiguity)?;
+        if !plan.is_empty() {
+            let scan = SegmentScan::new(self, index..index + 1)?;
+            scan.for_each_external_payload(|_, payload| plan.add(payload))?;
+            plan.write(self.target(purpose))?;
+        }
+        Ok(plan)
+    }
+
+    /// Creates the segment that replaces those in `range`.
+    fn upload(
         &self,
         range: Range<usize>,
-        is_mostly_dead: bool,
-    ) -> Result<RewrittenSegments, ReadError> {
-        let sources = &self.list.segments[range.clone()];
-        let starts: &LogStartLookup<'_> = &|slot, id| self.log_start(slot, id);
-        let mut builder = SegmentBuilder::new(self, range.clone())?;
-        if let [listed] = sources
-            && copied_bytes(&listed.sorted) <= MAX_PACKABLE_BYTES
-        {
-            let bytes = builder.next_part(usize::MAX)?.unwrap_or_default();
-            let BuiltSegment { mut sorted, referenced_objects } = builder.finish()?;
-            let mut data_objects =
-                DataObjectRange::covering(&referenced_objects, MAX_OBJECT_RANGES);
-            let mut segment = InMemorySegment { sorted, bytes: Arc::new(bytes) };
-            // If a data object is corrupt, the segment's payloads stay where they are.
-            let packed = pack_segment(&segment, starts, self.instance, &*self.object_store);
-            if let Some(packed) = self.step_over(packed)?.flatten() {
-                sorted = packed.segment.sorted;
-                data_objects = packed.data_objects;
-                segment = packed.segment;
-            } else if !is_mostly_dead {
-                let replacement = ListedSegment { is_packed: true, data_objects, ..listed.clone() };
-                return Ok(self.build_result(range, Some(replacement)));
-            }
-            let mut bytes = Some(Arc::unwrap_or_clone(segment.bytes));
-            self.object_store.create(segment_location(&sorted), &mut || Ok(bytes.take()))?;
-            return Ok(self.build_result(
-                range,
-                Some(ListedSegment { sorted, data_objects, is_packed: true }),
-            ));
+        relocation: Relocation<'_>,
+        purpose: Purpose,
+    ) -> Result<BuiltSegment, ReadError> {
+        let built = SegmentBuilder::new(SegmentScan::new(self, range)?, relocation).upload()?;
+        if self.profile == JournalProfile::Database {
+            // A failover may have lost a new object. A later one would also lose the segment, which
+            // is noticed before its sources are deleted.
+            let instance = self.instances[purpose as usize].id;
+            let created = built.referenced_objects.iter().filter(|id| id.instance == instance);
+            let created: Vec<_> = created.map(|id| id.location()).collect();
+            self.object_store.sizes(&created).map_err(|error| ReadError::Io {
+                file: "a new data object".into(),
+                error: std::io::Error::other(error), // No listed object is corrupt.
+            })?;
         }
-
-        let location = builder.location();
-        self.object_store.create(location, &mut || builder.next_part(PART_BYTES))?;
-        let BuiltSegment { sorted, referenced_objects } = builder.finish()?;
-        // A mostly dead segment may have shrunk enough to be packed.
-        let is_packed = !is_mostly_dead
-            && sources.iter().all(|listed| listed.is_packed)
-            && DataObjectRange::covering(&referenced_objects, usize::MAX).len()
-                <= MAX_OBJECT_RANGES;
-        let data_objects = DataObjectRange::covering(&referenced_objects, MAX_OBJECT_RANGES);
-        Ok(self.build_result(range, Some(ListedSegment { sorted, data_objects, is_packed })))
-    }
-
-    /// Prefetches what follows byte `pos` of a segment, beyond what has been `prefetched`.
-    /// Otherwise the storage's latency would limit merging to a fraction of the rate of writes.
-    fn read_ahead(&self, index: usize, pos: u64, prefetched: &mut u64) {
-        let sorted = &self.segments[index];
-        let end = (pos - pos % READAHEAD_STEP_BYTES + READAHEAD_BYTES).min(copied_bytes(sorted));
-        if end > *prefetched {
-            self.object_store.prefetch(segment_location(sorted), pos.max(*prefetched)..end);
-            *prefetched = end;
-        }
+        Ok(built)
     }
 
     /// Returns a generation that differs from those of listed segments and of other replicas'
     /// concurrent rewrites. It is never 0, which marks a snapshot.
     fn unused_generation(&self) -> u32 {
         let segments = &self.list.segments;
-        // The instance is random. Its low bits already choose the segment.
-        let mut generation = (self.instance >> 32) as u32 % GENERATION_LIMIT;
+        // The seed's low bits already choose the segment.
+        let mut generation = (self.seed >> 32) as u32 % GENERATION_LIMIT;
         while generation == 0
             || segments.iter().any(|listed| listed.sorted.trailer.generation == generation)
         {
             generation += 1;
         }
         generation
-    }
-}
-
-struct BuiltSegment {
-    sorted: SortedSegment,
-    referenced_objects: BTreeSet<DataObjectId>,
-}
-
-/// Builds a merged segment, one upload part at a time.
-struct SegmentBuilder<'a> {
-    merge: SegmentMerge<crate::objects::SegmentObject>,
-    writer: SegmentWriter<()>,
-    job: &'a SegmentRewriteJob,
-    /// The index of the first source segment.
-    first: usize,
-    /// The byte position up to which each source has been prefetched.
-    prefetched: Vec<u64>,
-    /// The data objects that the merged segment references.
-    referenced_objects: BTreeSet<DataObjectId>,
-    finished: Option<SortedSegment>,
-}
-
-impl<'a> SegmentBuilder<'a> {
-    fn new(job: &'a SegmentRewriteJob, range: Range<usize>) -> Result<Self, ReadError> {
-        let files = SegmentObjectDirectory(Arc::clone(&job.object_store));
-        let first = range.start;
-        let prefetched = vec![0; range.len()];
-        let merge = SegmentMerge::new(&files, &job.segments[range])?;
-        let writer = SegmentWriter::in_memory(merge.header, job.unused_generation());
-        let referenced_objects = BTreeSet::new();
-        Ok(Self { merge, writer, job, first, prefetched, referenced_objects, finished: None })
-    }
-
-    fn location(&self) -> ObjectLocation {
-        let first_position = self.merge.header.first_position;
-        let generation = self.writer.generation;
-        ObjectLocation::Segment { first_position, generation }
-    }
-
-    /// Returns the next part, or `None` after the last. Every part but the last has at least
-    /// `min_bytes`.
-    fn next_part(&mut self, min_bytes: usize) -> Result<Option<Vec<u8>>, ReadError> {
-        let Self { merge, writer, job, first, prefetched, referenced_objects, finished } = self;
-        let starts = &|slot, id| job.log_start(slot, id);
-        let infer =
-            &mut |source: usize, block, error| job.infer_rows(*first + source, block, error);
-        let mut collect_objects = |chunk: Chunk| {
-            referenced_objects
-                .extend(external_payloads(&chunk).map(|payload| payload.pointer.object()));
-            vec![chunk]
-        };
-        while finished.is_none() && writer.buffered_bytes() < min_bytes {
-            if let Some(SourcePosition { source, pos }) = merge.next_read() {
-                job.read_ahead(*first + source, pos, &mut prefetched[source]);
-            }
-            let header = merge.header;
-            let trailer = merge.write_next_or_infer(starts, writer, &mut collect_objects, infer)?;
-            *finished = trailer.map(|trailer| SortedSegment { header, trailer });
-        }
-        Ok(Some(writer.take_buffered()).filter(|part| !part.is_empty()))
-    }
-
-    fn finish(self) -> Result<BuiltSegment, ReadError> {
-        let unfinished = ReadError::Corrupt { file: self.location().object_key(), byte: 0 };
-        let sorted = self.finished.ok_or(unfinished)?;
-        Ok(BuiltSegment { sorted, referenced_objects: self.referenced_objects })
     }
 }
 
@@ -446,10 +486,21 @@ impl Replica {
     /// journaled.
     pub fn next_rewrite(&mut self) -> Option<SegmentRewriteJob> {
         let segments = self.applied.segment_tracker().filter(|_| self.pending_rewrite.is_none())?;
-        let instance = self.latency.rng.next();
+        let rng = &mut self.latency.rng;
+        let seed = rng.next();
+        let instances = self
+            .rewrite_instances
+            .get_or_insert_with(|| std::array::from_fn(|_| RewriteInstance::new(rng.next())));
+        for instance in &mut *instances {
+            if self.applied.is_commit_group_settled(instance.id, FINAL_COMMIT_GROUP) {
+                *instance = RewriteInstance::new(rng.next());
+            }
+        }
+        let instances = instances.clone();
+
         // Now and then, try the unreadable segments again: their corrupt payloads may have expired.
         // The shift keeps this choice independent of the job's choice of a segment.
-        if (instance >> 16).is_multiple_of(RETRY_UNREADABLE_ONE_IN) {
+        if (seed >> 16).is_multiple_of(RETRY_UNREADABLE_ONE_IN) {
             lock(&segments.unreadable).clear();
         }
         let unreadable = Arc::clone(&segments.unreadable);
@@ -464,11 +515,13 @@ impl Replica {
         Some(SegmentRewriteJob {
             segments: list.segments.iter().map(|listed| Arc::new(listed.sorted)).collect(),
             object_store,
-            may_merge: list.segments.len() > self.profile.unmerged_segments(),
+            profile: self.profile,
+            segment_bytes: segments.limits.bytes,
             list_size: self.segment_list_size(),
-            resume_at: self.last_rewritten_end,
+            resume_at: self.last_reclaimed_position,
             list,
-            instance,
+            instances,
+            seed,
             starts,
             corruption: RefCell::default(),
             unreadable,
@@ -482,11 +535,10 @@ impl Replica {
 
     /// Submits the result of a rewrite. It takes effect once it is in the journal.
     pub fn finish_rewrite(&mut self, now_ns: u64, rewritten: RewrittenSegments) {
-        if let ([_], Some(listed)) = (&rewritten.sources[..], &rewritten.replacement) {
-            self.last_rewritten_end = Some(listed.sorted.trailer.end_position);
+        if let (Purpose::Reclaim, Some(listed)) = (rewritten.purpose, &rewritten.replacement) {
+            self.last_reclaimed_position = listed.sorted.header.first_position;
         }
-        self.pending_rewrite =
-            Some(PendingRewrite { rewritten, version: RegisterVersion::MAX, number: 0 });
+        self.pending_rewrite = Some(PendingRewrite { rewritten, version: RegisterVersion::MAX });
         self.advance(now_ns);
     }
 
@@ -501,7 +553,9 @@ impl Replica {
         };
         let list = self.applied.segment_tracker().map(|segments| &segments.list);
         let list = list.and_then(|list| rewrite.rewritten.apply_to(list));
-        let id = CommitGroupId { instance: rewrite.rewritten.instance, number: rewrite.number + 1 };
+        let instance = &rewrite.rewritten.instance;
+        let number = instance.next_commit_group.fetch_add(1, Ordering::Relaxed);
+        let id = CommitGroupId { instance: instance.id, number };
         // If the id is already settled, peers have terminated this job's instance and will delete
         // its objects.
         let is_terminated = self.applied.is_commit_group_settled(id.instance, id.number);
@@ -510,7 +564,6 @@ impl Replica {
             && let Some(rewrite) = &mut self.pending_rewrite
         {
             rewrite.version = version;
-            rewrite.number = id.number;
         } else {
             self.pending_rewrite = None;
         }
@@ -530,63 +583,4 @@ pub(super) fn segment_location(sorted: &SortedSegment) -> ObjectLocation {
 
 pub(super) fn segment_key(sorted: &SortedSegment) -> String {
     segment_location(sorted).object_key()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::chunk::PayloadLocation;
-    use crate::command::{Append, Command};
-    use crate::identity::JournalId;
-    use crate::objects::InMemoryObjectStore;
-    use crate::predecessor::JournalEnd;
-    use crate::replica::segments::encode_segment;
-    use crate::sorted::format::SortedHeader;
-    use crate::state::State;
-
-    #[test]
-    fn merge_prefetches_the_payloads_that_it_copies() {
-        let mut state = State::default();
-        let payload = vec![7; 100_000];
-        for log in ["a", "b", "c"].repeat(50) {
-            state.apply(&Command::Append(Append::new(log, &payload)), PayloadLocation::Memory);
-        }
-        let sync = state.logs.begin_sync();
-        state.logs.finish_sync(sync);
-        state.freeze();
-        let header = SortedHeader {
-            journal_id: JournalId::new([1; 16]),
-            retained_wal_bytes: 0,
-            base: None,
-            first_position: 0,
-            base_time_ms: 0,
-            previous_checksum: 0,
-        };
-        let end = JournalEnd { position: 1, checksum: 0 };
-        let (sorted, bytes) = encode_segment(&state, header, end);
-        let store = Arc::new(InMemoryObjectStore::default());
-        lock(&store.objects).insert(segment_location(&sorted), bytes);
-        let logs = state.logs.iter_slots().map(|(slot, _, log)| (slot, log.id));
-        let job = SegmentRewriteJob {
-            object_store: Arc::clone(&store) as _,
-            list: SegmentList::default(),
-            may_merge: true,
-            list_size: SegmentListSize { bytes: 0, limit_bytes: 1 },
-            resume_at: None,
-            instance: 1,
-            starts: logs.map(|log| (log, LogStart::default())).collect(),
-            segments: vec![Arc::new(sorted)],
-            corruption: RefCell::default(),
-            unreadable: Arc::default(),
-        };
-
-        let merged = SegmentBuilder::new(&job, 0..1).unwrap().next_part(usize::MAX).unwrap();
-
-        assert!(merged.unwrap().len() > 150 * payload.len());
-        let prefetched = lock(&store.prefetched);
-        assert!(prefetched.iter().all(|range| range.end - range.start <= READAHEAD_BYTES));
-        assert!(prefetched.is_sorted_by(|a, b| a.end <= b.start), "nothing is prefetched twice");
-        let missed_bytes = *lock(&store.max_missed_bytes);
-        assert!(missed_bytes < payload.len() as u64, "only rows may be missed");
-    }
 }

@@ -233,7 +233,7 @@ pub(crate) struct SegmentTracker {
     pub(crate) object_store: Arc<dyn BlockingObjectStore>,
     /// The object keys of the segments that recent rewrites could not read.
     pub(crate) unreadable: Arc<Mutex<BTreeSet<String>>>,
-    limits: FreezeThresholds,
+    pub(super) limits: FreezeThresholds,
     pub(crate) list: SegmentList,
     /// The size of the encoded `list`.
     pub(crate) list_bytes: usize,

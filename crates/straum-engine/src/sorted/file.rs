@@ -811,6 +811,12 @@ impl LogInSegment {
         self.byte_range.end - self.byte_range.start + self.retained_wal_bytes
     }
 
+    /// Estimates the stored size of payloads with this logical size. It is far less for references.
+    pub(crate) fn scale_to_stored_bytes(&self, payload_bytes: u64) -> u64 {
+        let ratio = self.estimated_payload_bytes() / self.size_bytes().max(1);
+        payload_bytes / ratio.max(1)
+    }
+
     /// Estimates the size of the payloads before `offset`.
     pub(crate) fn bytes_before(&self, offset: Offset) -> u64 {
         let offsets = self.summary.next_offset - self.first_offset;

@@ -80,6 +80,8 @@ struct MergedLog {
     is_started: bool,
     /// The next offset to write.
     from: u64,
+    /// The references before `from` that have not been written yet.
+    open: Option<Chunk>,
 }
 
 /// A log's row in one source segment.
@@ -152,6 +154,11 @@ impl<T: ReadFile> SegmentMerge<T> {
         Ok(Some(self.finish(writer)))
     }
 
+    /// Returns the slot of the log whose chunks are read next.
+    pub(crate) fn next_slot(&self) -> Option<u32> {
+        self.logs.front().map(|log| log.slot)
+    }
+
     /// Returns roughly where the next read starts. Each source is read front to back.
     pub(crate) fn next_read(&self) -> Option<SourcePosition> {
         let log = self.logs.front()?;
@@ -183,7 +190,9 @@ impl<T: ReadFile> SegmentMerge<T> {
                 from => chunk.copy_to_chunk(from, chunk.end_cursor()),
             };
             let live = chunks.into_iter().filter(|chunk| chunk.next_offset() > log.from);
-            live.map(trim).flat_map(transform).for_each(|chunk| writer.push_chunk(&chunk, None));
+            for chunk in live.map(trim).flat_map(transform) {
+                write_coalesced(&chunk, &mut log.open, writer);
+            }
             match next {
                 Some(next) if log.from < next && next < row.summary.next_offset => {
                     log.from = next;
@@ -195,6 +204,9 @@ impl<T: ReadFile> SegmentMerge<T> {
             }
         }
         if log.parts.is_empty() {
+            if let Some(last) = &log.open {
+                writer.push_chunk(last, None);
+            }
             writer.end_log();
             self.logs.pop_front();
         }
@@ -224,7 +236,14 @@ impl<T: ReadFile> SegmentMerge<T> {
         for NamedRow { name, slot, log: row } in read_rows(last)? {
             let Some(start) = starts(slot, row.summary.id) else { continue };
             let parts = VecDeque::from([LogPart { source: last, row }]);
-            logs.push_back(MergedLog { slot, name, parts, is_started: false, from: start.offset });
+            logs.push_back(MergedLog {
+                slot,
+                name,
+                parts,
+                is_started: false,
+                from: start.offset,
+                open: None,
+            });
         }
         for source in (0..last).rev() {
             for NamedRow { slot, log: row, .. } in read_rows(source)? {
@@ -255,6 +274,30 @@ impl<T: ReadFile> SegmentMerge<T> {
             is_incomplete: false,
             slot_count,
         })
+    }
+}
+
+/// Writes a chunk. References are first collected in `open`, because a chunk's header and row are
+/// larger than the few references that a source may have of a log.
+fn write_coalesced<W>(chunk: &Chunk, open: &mut Option<Chunk>, writer: &mut SegmentWriter<W>) {
+    let is_continued = |open: &Chunk| {
+        chunk.is_mostly_external()
+            && open.next_offset() == chunk.first_offset()
+            && open.log_byte_range().end == chunk.log_byte_range().start
+    };
+    if let Some(ended) = open.take_if(|open| !is_continued(open)) {
+        writer.push_chunk(&ended, None);
+    }
+    if !chunk.is_mostly_external() {
+        return writer.push_chunk(chunk, None);
+    }
+    let open =
+        open.get_or_insert_with(|| Chunk::new(chunk.first_offset(), chunk.log_byte_range().start));
+    let mut payloads = chunk.payloads(&chunk.start_cursor(), &chunk.end_cursor());
+    while let Some(framed) = payloads.next_framed() {
+        if let Some(full) = open.push_or_roll(&framed) {
+            writer.push_chunk(&full, None);
+        }
     }
 }
 

@@ -151,10 +151,7 @@ impl<T> SegmentWriter<T> {
 
     /// Adds a chunk to the current log. If its payload is in a retained WAL segment, only the
     /// location is written.
-    #[expect(
-        clippy::cast_possible_truncation,
-        reason = "a segment holds at most 1 GiB of payloads"
-    )]
+    #[expect(clippy::cast_possible_truncation, reason = "a segment is smaller than 4 GiB")]
     pub(crate) fn push_chunk(&mut self, chunk: &Chunk, wal_location: Option<WalLocation>) {
         let retained_location = wal_location.filter(|_| self.header.retained_wal_bytes > 0);
         let pos = self.current_pos();

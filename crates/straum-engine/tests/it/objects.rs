@@ -363,7 +363,7 @@ fn rewriting_steps_over_corrupt_object_and_drops_it_once_dead() {
         let mut sim = Simulation::new(1, FaultRates::none());
         sim.run_for_ms(1_000);
         sim.append(0, "b", 100);
-        for _ in 0..24 {
+        for _ in 0..40 {
             sim.run_for_ms(200);
             sim.append(0, "a", 70_000);
         }
@@ -389,10 +389,10 @@ fn rewriting_steps_over_corrupt_object_and_drops_it_once_dead() {
         }
         assert!(sim.packed_object_count() > 0, "other segments are packed");
         replace(Some(intact.to_vec()));
-        assert_eq!(sim.message_numbers(1, "a").len(), 24, "live offsets are never dropped");
+        assert_eq!(sim.message_numbers(1, "a").len(), 40, "live offsets are never dropped");
 
         replace(damage(&intact));
-        sim.truncate_before(0, "a", 16);
+        sim.truncate_before(0, "a", 32);
         assert_bounded_space_amplification(&mut sim);
         assert!(!store.contents().objects.contains_key(&location), "{location:?}");
         assert_eq!(["a", "b"].map(|log| sim.message_numbers(1, log).len()), [8, 1]);
