@@ -79,6 +79,15 @@ pub(crate) fn unix_time_ms() -> i64 {
     i64::try_from(since_epoch.as_millis()).unwrap_or(0)
 }
 
+/// Pads a few values with leading zeros, because a broker may store large batches in another way
+/// than the small ones around them.
+fn format_value(value: u64) -> String {
+    const PADDED_VALUE_PERIOD: u64 = 97;
+    let is_padded = value % PADDED_VALUE_PERIOD == PADDED_VALUE_PERIOD - 1;
+    let width = if is_padded { compacted::PADDED_VALUE_BYTES } else { 0 };
+    format!("{value:0width$}")
+}
+
 /// Encodes `values` as one batch. `time_ms` is the Unix timestamp of its records.
 pub(crate) fn encode(
     sequence: ProducerSequence,
@@ -95,7 +104,7 @@ pub(crate) fn encode(
             compacted::encode_record(record, value)
         } else {
             let without_key = record.null_varint_bytes();
-            without_key.varint_bytes(value.to_string().as_bytes()).varint(0) // no headers
+            without_key.varint_bytes(format_value(value).as_bytes()).varint(0) // no headers
         };
         writer.varint_bytes(&record.into_bytes())
     };

@@ -26,7 +26,7 @@ const RECORDS_PER_TOMBSTONE: u32 = 6;
 /// One value in this many is padded, because a broker may rewrite large batches through a different
 /// code path.
 const PADDED_VALUE_PERIOD: u64 = 20;
-const PADDED_VALUE_BYTES: usize = 10_000;
+pub(super) const PADDED_VALUE_BYTES: usize = 13_000;
 
 /// The header that carries a tombstone's number.
 const NUMBER_HEADER: &[u8] = b"number";
