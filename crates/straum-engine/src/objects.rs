@@ -67,13 +67,16 @@ pub trait BlockingObjectStore: Debug + Send + Sync {
 
 /// Identifies a data object. The objects of an instance sort together, by number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct DataObjectId {
-    pub(crate) instance: u64,
-    pub(crate) number: u64,
+pub struct DataObjectId {
+    /// The instance that has created it.
+    pub instance: u64,
+    /// Its sequence number within that instance.
+    pub number: u64,
 }
 
 impl DataObjectId {
-    pub(crate) fn location(self) -> ObjectLocation {
+    /// Returns the object's location.
+    pub fn location(self) -> ObjectLocation {
         ObjectLocation::Data { instance: self.instance, number: self.number }
     }
 }
@@ -189,6 +192,19 @@ pub(crate) fn read_payloads(
         location = parts.iter().find(is_lost).map(|(location, _)| *location).or(location);
     }
     Err(ReadError::Io { file: location.map(ObjectLocation::object_key).unwrap_or_default(), error })
+}
+
+/// Checks that objects which were just created still exist.
+///
+/// # Errors
+/// A storage error. A missing object is no corruption, because nothing refers to it yet.
+pub(crate) fn confirm_created(
+    object_store: &dyn BlockingObjectStore,
+    locations: &[ObjectLocation],
+) -> Result<(), ReadError> {
+    let failed =
+        |error| ReadError::Io { file: "a new object".into(), error: io::Error::other(error) };
+    object_store.sizes(locations).map(drop).map_err(failed)
 }
 
 /// The cold storage of a cluster journal: its sorted segments, and the data objects that segments

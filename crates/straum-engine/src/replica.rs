@@ -60,13 +60,15 @@ mod store_latency;
 mod tests;
 mod uploads;
 
-pub use crate::objects::BlockingObjectStore;
-pub use crate::objects::location::ObjectLocation;
+pub use crate::objects::location::{FIRST_TABLE_OBJECT, ObjectLocation};
+pub use crate::objects::{BlockingObjectStore, DataObjectId};
 pub use crate::predecessor::JournalEnd;
 pub use applied::AppliedChanges;
 pub use format::{
-    FormatError, encode_empty_entry, entry_checksum, peer_message_type, stated_entry_checksum,
+    FormatError, encode_empty_entry, entry_checksum, peer_message_type, referenced_table_objects,
+    stated_entry_checksum,
 };
+pub use garbage_collection::{LiveDataObjects, ObjectSet};
 pub use interface::{
     ChainFault, Effect, GetResponse, ObjectStorageSettings, Peer, PutResponse, ReplicaFailure,
     ReplicaOutput, ReplicaSettings, RequestToken,
@@ -74,7 +76,7 @@ pub use interface::{
 pub use pacing::PacingSettings;
 pub use profile::JournalProfile;
 pub use rewriting::{RewrittenSegments, SegmentRewriteJob};
-pub use segments::{MAX_SEGMENT_LIST_BYTES, SegmentListSize};
+pub use segments::{DataObjectRange, MAX_SEGMENT_LIST_BYTES, SegmentListSize};
 pub use snapshot::Snapshot;
 
 use std::collections::BTreeMap;
@@ -170,6 +172,8 @@ pub struct Replica {
     /// This replica's entry while it is in flight. Invariant: it is for the first position that is
     /// not applied.
     proposal: Option<Proposal>,
+    /// The position of the last proposal that was withdrawn.
+    withdrawn_position: Option<Position>,
     fetcher: EntryFetcher,
     runs: EntryRunBuilder,
     uploads: UploadTracker,
@@ -245,6 +249,25 @@ impl Replica {
         self.applied.transient_prefixes = prefixes;
     }
 
+    /// Makes this replica write all but the smallest appends as [table objects](FIRST_TABLE_OBJECT),
+    /// so that the entries hold only pointers. The store need not make such an object durable
+    /// before an entry refers to it, but must then respond with [`PutResponse::MissingObject`] if
+    /// it is lost. Replicas of 0.2.0 cannot read table objects.
+    ///
+    /// # Panics
+    /// If the objects are in a bucket.
+    pub fn enable_data_tables(&mut self, now_ns: u64) {
+        if let Some(request_buffer) = &mut self.request_buffer {
+            request_buffer.enable_data_tables();
+        }
+        self.rewrite_instances = None;
+        self.advance(now_ns);
+    }
+
+    fn has_data_tables(&self) -> bool {
+        self.request_buffer.as_ref().is_some_and(RequestBuffer::has_data_tables)
+    }
+
     fn new_with_state(
         settings: &ReplicaSettings,
         applied: AppliedState,
@@ -262,6 +285,7 @@ impl Replica {
             local_requests: LocalRequestQueue::new(settings.instance, profile),
             pool: CommitGroupPool::default(),
             proposal: None,
+            withdrawn_position: None,
             fetcher: EntryFetcher::new(objects.is_none()),
             runs: EntryRunBuilder::default(),
             uploads: UploadTracker::default(),
@@ -297,8 +321,8 @@ impl Replica {
     /// Proposes a write batch. Once it is durable and applied, [`ReplicaOutput::outcomes`] has one
     /// outcome per command, tagged with `token`. A replica's proposals take effect in call order,
     /// except with a database. There, proposals with appends keep their order only among
-    /// themselves, and so do proposals without. [Diskless](WriteBatch::set_diskless) and very large
-    /// appends may also be overtaken by appends to other logs.
+    /// themselves, and so do proposals without. Appends that go through a data object
+    /// may also be overtaken by appends to other logs.
     ///
     /// # Errors
     /// [`Rejection`]. The write batch is never journaled, and no outcome follows.
@@ -569,11 +593,14 @@ impl Replica {
     }
 
     /// Returns a write batch that makes all replicas freeze their state into a segment, if a change
-    /// that is in no segment is at least `max_age_ms` old. Returns `None` while a segment is being
-    /// uploaded. Replicas of 0.2.0 would not freeze, so none may be running when this is proposed.
-    pub fn freeze_request(&self, now_ns: u64, max_age_ms: u64) -> Option<WriteBatch> {
-        let cutoff_ms = self.time_ms(now_ns).checked_sub(max_age_ms)?;
-        let is_due = self.applied.segment_tracker()?.needs_freeze(cutoff_ms);
+    /// that is in no segment is at least `max_age_ms` old, or if the entries refer to many
+    /// megabytes in data tables. Returns `None` while a segment is being uploaded. Replicas of
+    /// 0.2.0 would not freeze, so none may be running when this is proposed.
+    pub fn freeze_request(&self, now_ns: u64, max_age_ms: Option<u64>) -> Option<WriteBatch> {
+        let segments = self.applied.segment_tracker()?;
+        let cutoff_ms = max_age_ms.and_then(|age_ms| self.time_ms(now_ns).checked_sub(age_ms));
+        let is_due = cutoff_ms.is_some_and(|cutoff_ms| segments.needs_freeze(cutoff_ms))
+            || self.has_data_tables() && segments.has_external_backlog();
         is_due.then(|| FREEZE_REQUEST.into())
     }
 
@@ -582,6 +609,11 @@ impl Replica {
         let listed = self.applied.segment_tracker().into_iter();
         let listed = listed.flat_map(|segments| &segments.list.segments);
         listed.map(|listed| rewriting::segment_location(&listed.sorted))
+    }
+
+    /// Returns the number of listed sorted segments.
+    pub fn listed_segment_count(&self) -> usize {
+        self.applied.segment_tracker().map_or(0, |segments| segments.list.segments.len())
     }
 
     /// Returns the newest listed snapshot, and the end of the entries that it replaces.
@@ -647,18 +679,42 @@ impl Replica {
     }
 
     fn handle_proposal_put(&mut self, now_ns: u64, position: Position, response: PutResponse) {
+        if response == PutResponse::MissingObject {
+            self.handle_missing_object(now_ns);
+        }
         let Some(proposal) =
             self.proposal.as_mut().filter(|proposal| proposal.position == position)
         else {
             return; // The position is already applied.
         };
         match response {
-            PutResponse::Created => self.handle_entry_created(now_ns),
-            PutResponse::AlreadyExists => {
+            PutResponse::Created if self.withdrawn_position != Some(position) => {
+                self.handle_entry_created(now_ns);
+            }
+            PutResponse::MissingObject => {
+                self.proposal = None;
+                self.withdrawn_position = Some(position);
+            }
+            // A late put of a withdrawn proposal may be the one that created the entry, so only a
+            // read tells which entry the position has.
+            PutResponse::Created | PutResponse::AlreadyExists => {
                 proposal.handle_already_exists(now_ns, &mut self.latency);
                 self.fetcher.mark_exists(position, now_ns);
             }
             PutResponse::Unknown => proposal.handle_failure(now_ns, &mut self.latency),
+        }
+    }
+
+    /// Handles the loss of a table object, even if a peer has taken the proposal's position since.
+    /// Only the object's replica can upload it again, and that replica may have died, so each
+    /// replica now puts its own commit group.
+    fn handle_missing_object(&mut self, now_ns: u64) {
+        self.pool.drop_forwarded();
+        let Self { request_buffer, uploads, latency, effects, .. } = self;
+        if let Some(request_buffer) = request_buffer {
+            request_buffer.repeat_uploads(|location, bytes| {
+                uploads.put(location, bytes, now_ns, latency, effects);
+            });
         }
     }
 
@@ -852,7 +908,8 @@ impl Replica {
         self.refreshed_at_ns = now_ns;
         self.created_last_entry = false;
 
-        if self.request_buffer.is_some() {
+        if let Some(request_buffer) = &mut self.request_buffer {
+            request_buffer.mark_referenced(&self.applied.state().instances);
             return; // Startup reads a segment, so runs are not needed.
         }
         let is_run_missing = self.fetcher.is_missing_run(position / RUN_ENTRIES);
@@ -979,7 +1036,9 @@ impl Replica {
         } else {
             self.pool.is_empty() && !has_local
         };
-        if self.failure.is_some() || self.proposal.is_some() || !self.is_ready() || idle {
+        let is_busy = self.proposal.is_some()
+            || self.request_buffer.as_ref().is_some_and(RequestBuffer::is_repeating_uploads);
+        if self.failure.is_some() || is_busy || !self.is_ready() || idle {
             return NextAction::Idle;
         }
 
@@ -1033,7 +1092,7 @@ impl Replica {
     }
 
     fn propose_entry(&mut self, now_ns: u64) {
-        assert!(self.proposal.is_none(), "a replica always puts the same entry at a position");
+        assert!(self.proposal.is_none(), "a replica has one proposal at a time");
         assert!(self.has_entry_capacity(), "an entry must not overwrite an unsorted entry");
         let position = self.applied.next_position();
         let groups = if self.is_capacity_reserved() {

@@ -234,7 +234,7 @@ fn engine_confines_clocks_randomness_and_system_calls() {
 fn replica_performs_no_io() {
     let forbidden =
         ["std::time", "std::fs", "std::io", "std::net", "std::thread", "serde", "rustix"];
-    assert_absent("straum-engine/src/replica", &forbidden, &[]);
+    assert_absent("straum-engine/src/replica", &forbidden, &["tests/petabyte"]);
     let root = fs::read_to_string(crates_dir().join("straum-engine/src/replica.rs")).unwrap();
     assert_eq!(forbidden.iter().find(|code| root.contains(**code)), None);
 }

@@ -21,6 +21,7 @@ use super::cluster_storage::{
 };
 use super::location::LocationError;
 use super::metrics::StorageMetrics;
+use super::postgres::data_tables::ObjectPart;
 use super::ring::RING_ENTRIES;
 
 /// The maximum number of concurrent reads of data objects.
@@ -118,6 +119,12 @@ impl AdminBucket {
             }
             return Ok(());
         }
+        if let Some((tables, object)) = store.in_tables(location) {
+            if let Some(bytes) = tables.salvage(object).await.map_err(Error::from)? {
+                store.inner.put(&target, bytes.into()).await?;
+            }
+            return Ok(());
+        }
         // Not every provider can copy on the server. Reading in parts bounds the memory use.
         let mut parts = match store.inner.get(&store.object_key(location)).await {
             Err(Error::NotFound { .. }) => return Ok(()),
@@ -138,6 +145,9 @@ impl AdminBucket {
     /// whichever error the provider has for it.
     async fn read_range(&self, location: ObjectLocation, range: Range<u64>) -> io::Result<Bytes> {
         let store = &self.objects;
+        if let Some((tables, object)) = store.in_tables(location) {
+            return Ok(tables.read(&[ObjectPart { object, range }]).await?.swap_remove(0));
+        }
         let path = store.object_key(location);
         let result = match location {
             ObjectLocation::Segment { .. } => store.read_range(location, range.clone()).await,

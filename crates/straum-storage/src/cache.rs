@@ -3,26 +3,34 @@
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future::try_join_all;
 use object_store::path::Path;
 use object_store::{Error, ObjectStore, ObjectStoreExt};
+use quick_cache::sync::GuardResult;
 use quick_cache::{OptionsBuilder, Weighter};
 use straum_engine::replica::ObjectLocation;
 use straum_protocol::convert::lossless_cast;
 use tokio::sync::Semaphore;
 
 use super::disk_cache::DiskCache;
+use super::postgres::data_tables::ObjectPart;
 
-/// The block size, in bytes. A smaller read would take about as long.
+/// The block size for a bucket and in the disk cache, in bytes. A smaller read would take about as
+/// long.
 pub(super) const BLOCK_BYTES: u64 = 512 * 1024;
 
+/// The block size for a database, in bytes. Reading one log of a thousand needs three small pieces
+/// of each segment, and larger blocks around them would not fit into the cache.
+const DATABASE_BLOCK_BYTES: u64 = 64 * 1024;
+
 /// The capacity in front of a bucket, in bytes.
-pub(super) const BUCKET_CACHE_BYTES: u64 = 64 << 20;
+const BUCKET_CACHE_BYTES: u64 = 64 << 20;
 
 /// The capacity in front of a database, where a miss is cheap, in bytes.
-pub(super) const DATABASE_CACHE_BYTES: u64 = 32 << 20;
+const DATABASE_CACHE_BYTES: u64 = 32 << 20;
 
 /// The fraction of the cache for blocks read more than once. The rest must fit prefetched blocks.
 const HOT_FRACTION: f64 = 0.5;
@@ -41,9 +49,13 @@ const BLOCK_OVERHEAD_BYTES: u64 = 128;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct BlockId {
     pub(super) location: ObjectLocation,
-    /// The block starts at this multiple of [`BLOCK_BYTES`].
+    /// The block starts at this multiple of the block size. A table object is read by payloads
+    /// instead, and has the payload's byte offset here, or [`WHOLE_OBJECT`].
     pub(super) index: u64,
 }
+
+/// The index under which a broker caches a table object that it has uploaded.
+const WHOLE_OBJECT: u64 = u64::MAX;
 
 #[derive(Clone)]
 struct BlockWeighter;
@@ -58,15 +70,29 @@ impl Weighter<BlockId, Bytes> for BlockWeighter {
 #[derive(Clone)]
 pub(super) struct BlockCache {
     blocks: Arc<quick_cache::sync::Cache<BlockId, Bytes, BlockWeighter>>,
+    pub(super) block_bytes: u64,
     /// The larger disk cache behind this one, if configured.
-    pub(super) disk: Option<Arc<DiskCache>>,
+    disk: Option<Arc<DiskCache>>,
     requests: Arc<Semaphore>,
 }
 
 impl BlockCache {
+    pub(super) fn for_bucket() -> Self {
+        Self::new(BUCKET_CACHE_BYTES, BLOCK_BYTES)
+    }
+
+    pub(super) fn for_database() -> Self {
+        Self::new(DATABASE_CACHE_BYTES, DATABASE_BLOCK_BYTES)
+    }
+
+    /// Returns an empty cache of the same capacity, in front of a disk cache.
+    pub(super) fn with_disk(&self, disk: DiskCache) -> Self {
+        Self { disk: Some(Arc::new(disk)), ..Self::new(self.blocks.capacity(), BLOCK_BYTES) }
+    }
+
     #[expect(clippy::expect_used, reason = "building the options fails only without a capacity")]
-    pub(super) fn new(capacity_bytes: u64) -> Self {
-        let blocks = lossless_cast(2 * capacity_bytes / BLOCK_BYTES);
+    fn new(capacity_bytes: u64, block_bytes: u64) -> Self {
+        let blocks = lossless_cast(2 * capacity_bytes / block_bytes);
         let options = OptionsBuilder::new()
             .estimated_items_capacity(blocks)
             .weight_capacity(capacity_bytes)
@@ -78,7 +104,7 @@ impl BlockCache {
         let blocks =
             quick_cache::sync::Cache::with_options(options, BlockWeighter, hasher, lifecycle);
         let requests = Arc::new(Semaphore::new(MAX_REQUESTS));
-        Self { blocks: Arc::new(blocks), disk: None, requests }
+        Self { blocks: Arc::new(blocks), block_bytes, disk: None, requests }
     }
 
     /// Lowers the capacity to at most `bytes`.
@@ -93,11 +119,60 @@ impl BlockCache {
 
     /// Caches an object that was just written, because waiting fetches are about to read it.
     pub(super) fn insert(&self, location: ObjectLocation, object: &Bytes) {
-        let size: usize = lossless_cast(BLOCK_BYTES);
+        let size: usize = lossless_cast(self.block_bytes);
         for (index, block) in (0..).zip(object.chunks(size)) {
             // A copy, since a slice would keep the whole object in memory.
             self.blocks.insert(BlockId { location, index }, Bytes::copy_from_slice(block));
         }
+    }
+
+    /// Like [`insert`](Self::insert), for an object in the data tables.
+    pub(super) fn insert_uploaded(&self, location: ObjectLocation, object: Bytes) {
+        self.blocks.insert(BlockId { location, index: WHOLE_OBJECT }, object);
+    }
+
+    /// Returns payloads of table objects, and gets those that are not cached from `fetch`.
+    /// Concurrent readers of a payload share one fetch, so this blocks.
+    pub(super) fn read_payloads(
+        &self,
+        payloads: &[ObjectPart],
+        fetch: impl Fn(&[ObjectPart]) -> io::Result<Vec<Bytes>>,
+    ) -> io::Result<Vec<Bytes>> {
+        let mut results: Vec<_> = payloads.iter().map(|part| self.read_uploaded(part)).collect();
+        while results.iter().any(Option::is_none) {
+            let mut missed = Vec::new();
+            let mut guards = Vec::new();
+            let wanted = payloads.iter().zip(&mut results).filter(|(_, result)| result.is_none());
+            for (part, result) in wanted {
+                let id = BlockId { location: part.object.location(), index: part.range.start };
+                // Two readers that wait while they hold guards could wait for each other.
+                let timeout = (!guards.is_empty()).then_some(Duration::ZERO);
+                match self.blocks.get_value_or_guard(&id, timeout) {
+                    GuardResult::Value(bytes) => *result = Some(bytes),
+                    GuardResult::Guard(guard) => {
+                        missed.push(part.clone());
+                        guards.push((guard, result));
+                    }
+                    GuardResult::Timeout => {}
+                }
+            }
+            if missed.is_empty() {
+                continue;
+            }
+            for ((guard, result), bytes) in guards.into_iter().zip(fetch(&missed)?) {
+                guard.insert(bytes.clone()).ok();
+                *result = Some(bytes);
+            }
+        }
+        Ok(results.into_iter().flatten().collect())
+    }
+
+    fn read_uploaded(&self, ObjectPart { object, range }: &ObjectPart) -> Option<Bytes> {
+        // A peek does not make the object hot. It is needed only until consumers have passed it.
+        let id = BlockId { location: object.location(), index: WHOLE_OBJECT };
+        let whole = self.blocks.peek(&id)?;
+        let payload = whole.get(lossless_cast(range.start)..lossless_cast(range.end))?;
+        Some(Bytes::copy_from_slice(payload))
     }
 
     /// Loads the blocks with these indexes, unless they are cached, with a single request. Readers
@@ -114,15 +189,15 @@ impl BlockCache {
             // A block that is not cached yields a guard, on which the block's readers wait.
             let block = BlockId { location, index };
             let guard = self.blocks.get_value_or_guard_async(&block).await.err();
-            guards.extend(guard.map(|guard| (index * BLOCK_BYTES, guard)));
+            guards.extend(guard.map(|guard| (index * self.block_bytes, guard)));
         }
 
         let Some(&(start, _)) = guards.first() else { return };
         let Some(&(last, _)) = guards.last() else { return };
-        let Ok(bytes) = store.get_range(path, start..last + BLOCK_BYTES).await else { return };
+        let Ok(bytes) = store.get_range(path, start..last + self.block_bytes).await else { return };
         for (block_start, guard) in guards {
             let from = bytes.len().min(lossless_cast(block_start - start));
-            let to = bytes.len().min(lossless_cast(block_start + BLOCK_BYTES - start));
+            let to = bytes.len().min(lossless_cast(block_start + self.block_bytes - start));
             guard.insert(Bytes::copy_from_slice(&bytes[from..to])).ok();
         }
     }
@@ -139,10 +214,10 @@ impl BlockCache {
             return Ok(bytes);
         }
         let _permit = self.requests.acquire().await.ok(); // The semaphore is never closed.
-        let start = block.index * BLOCK_BYTES;
+        let start = block.index * self.block_bytes;
         // A copy, since a small body is a slice of the connection's much larger read buffer.
         let bytes =
-            Bytes::copy_from_slice(&store.get_range(path, start..start + BLOCK_BYTES).await?);
+            Bytes::copy_from_slice(&store.get_range(path, start..start + self.block_bytes).await?);
         if let Some(disk) = &self.disk {
             disk.insert(block, bytes.clone());
         }
@@ -157,15 +232,19 @@ impl BlockCache {
         path: &Path,
         range: Range<u64>,
     ) -> io::Result<Bytes> {
-        let blocks = range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES);
+        let blocks = range.start / self.block_bytes..range.end.div_ceil(self.block_bytes);
+        if self.block_bytes < BLOCK_BYTES && blocks.end - blocks.start > 1 {
+            // Small blocks are not worth a request each.
+            self.load(store, location, path, blocks.clone()).await;
+        }
         let blocks = blocks.map(|index| async move {
             let id = BlockId { location, index };
             let read = self.read_block(store, id, path);
             let block = self.blocks.get_or_insert_async(&id, read).await?;
-            let start = index * BLOCK_BYTES;
+            let start = index * self.block_bytes;
             let offset_in_block = |offset: u64| lossless_cast(offset.saturating_sub(start));
             let from = offset_in_block(range.start);
-            let to = offset_in_block(range.end.min(start + BLOCK_BYTES));
+            let to = offset_in_block(range.end.min(start + self.block_bytes));
             Ok(block.get(from..to).map(|part| match part.len() {
                 ..COPY_THRESHOLD_BYTES => Bytes::copy_from_slice(part),
                 _ => block.slice(from..to),

@@ -6,14 +6,15 @@ use std::sync::Arc;
 
 use object_store::PutMode;
 use straum_engine::Position;
-use straum_engine::replica::{JournalProfile, ObjectLocation};
+use straum_engine::replica::{JournalProfile, ObjectLocation, ObjectSet};
 use tokio::runtime::Handle;
 
-use super::cache::{BlockCache, DATABASE_CACHE_BYTES};
+use super::cache::BlockCache;
 use super::journal_store::JournalStore;
 use super::location::{self, JOURNAL_MARKER, LocationError};
 use super::postgres::config::{ConfigError, PostgresConfig};
 use super::postgres::connection::{Database, PostgresError};
+use super::postgres::data_tables::DataTables;
 use super::postgres::journal::PostgresJournal;
 use super::postgres::objects::PostgresObjects;
 use super::postgres::schema::ClusterRow;
@@ -198,9 +199,10 @@ impl ClusterStorage {
                 let database = Database::new(config, metrics)?;
                 let inner = Arc::new(PostgresObjects::new(&database));
                 let store = Store::new(inner, "".into(), None, Handle::current());
-                let cache = BlockCache::new(DATABASE_CACHE_BYTES);
-                let objects =
-                    with_disk_cache(Store { uses_conditional_puts: false, cache, ..store })?;
+                let cache = BlockCache::for_database();
+                let data_tables = Some(DataTables::new(&database));
+                let store = Store { uses_conditional_puts: false, cache, data_tables, ..store };
+                let objects = with_disk_cache(store)?;
                 let row = match database.read_cluster().await? {
                     Some(row) => row,
                     None if if_empty == IfEmpty::Create => database.create_cluster(None).await?,
@@ -317,10 +319,7 @@ impl ClusterStorage {
     ///
     /// # Errors
     /// Fails if a request fails, or another cluster has claimed the bucket.
-    pub async fn delete_garbage(
-        &self,
-        mut garbage: Vec<ObjectLocation>,
-    ) -> Result<(), StorageOpenError> {
+    pub async fn delete_garbage(&self, mut garbage: ObjectSet) -> Result<(), StorageOpenError> {
         if let (JournalProfile::DatabaseAndBucket, Some(id)) = (self.profile, &self.journal_id) {
             // Without conditional writes, two new clusters may both have claimed the bucket.
             match self.objects.read_journal_marker().await? {
@@ -334,13 +333,12 @@ impl ClusterStorage {
                 Some(ObjectLocation::Segment { first_position, .. }) => first_position,
                 _ => 0,
             };
-            garbage.retain(|location| match location {
+            garbage.segments.retain(|location| match location {
                 ObjectLocation::Segment { first_position, .. } => *first_position < kept_from,
                 _ => true,
             });
         }
-        self.objects.delete(garbage).await;
-        Ok(())
+        Ok(self.objects.delete(garbage).await?)
     }
 }
 

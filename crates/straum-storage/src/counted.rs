@@ -119,6 +119,17 @@ impl<T: ObjectStore> ObjectStore for CountedStore<T> {
         self.inner.list(prefix).inspect_err(move |_| metrics.record_store_failure(List)).boxed()
     }
 
+    fn list_with_offset(
+        &self,
+        prefix: Option<&Path>,
+        offset: &Path,
+    ) -> BoxStream<'static, Result<ObjectMeta>> {
+        let metrics = self.metrics.clone();
+        metrics.record_store_request(List, 0);
+        let listing = self.inner.list_with_offset(prefix, offset);
+        listing.inspect_err(move |_| metrics.record_store_failure(List)).boxed()
+    }
+
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
         let result = time(&self.metrics, List, self.inner.list_with_delimiter(prefix)).await;
         count(&self.metrics, List, 0, result)

@@ -8,6 +8,7 @@
 //! - Objects: [`Store`], in this file, reads them through `cache` and `disk_cache`. Beneath it is
 //!   an [`ObjectStore`]: a client from `cloud`, whose HTTP requests pass through [`requests`]; a
 //!   local directory (with `local_lock`) or memory, inside [`counted`]; or tables in [`postgres`].
+//!   Table objects bypass that interface, and go to the data tables of [`postgres`].
 //! - Checks before use: [`location`] checks what the storage holds, and [`probe`] checks that the
 //!   storage gives the guarantees that the journal needs.
 //! - [`bucket`] adapts the storage for `straum storage`, and [`metrics`] counts the requests.
@@ -53,11 +54,15 @@ use object_store::{
 };
 use straum_engine::ReadError;
 use straum_engine::files::real::create_dir_durably;
-use straum_engine::replica::{BlockingObjectStore, ObjectLocation, PutResponse};
+use straum_engine::replica::{
+    BlockingObjectStore, DataObjectId, FIRST_TABLE_OBJECT, LiveDataObjects, ObjectLocation,
+    ObjectSet, PutResponse,
+};
 use tokio::runtime::Handle;
 use url::Url;
 
 use crate::metrics::StorageMetrics;
+use crate::postgres::data_tables::{DataTables, ObjectPart};
 
 /// The part size of a segment's multipart upload, in bytes.
 const PART_BYTES: usize = 8 * 1024 * 1024;
@@ -65,11 +70,17 @@ const PART_BYTES: usize = 8 * 1024 * 1024;
 /// The parts of a segment that a broker has in flight: one is uploaded while the next is built.
 const MAX_CONCURRENT_PARTS: usize = 2;
 
-/// The number of cache blocks that one request prefetches (4 MiB).
-const BLOCKS_PER_PREFETCH: u64 = 8;
+/// The size that one request prefetches, in bytes.
+const PREFETCH_BYTES: u64 = 4 << 20;
 
 /// The maximum number of concurrent requests for object sizes.
 const MAX_CONCURRENT_HEADS: usize = 32;
+
+/// The maximum number of concurrent deletions from a bucket.
+const MAX_CONCURRENT_DELETES: usize = 16;
+
+/// The number of keys in a page of a bucket's listing.
+const LISTING_PAGE_KEYS: u64 = 1_000;
 
 /// The reason why a storage URL cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -103,6 +114,8 @@ pub enum StoreOpenError {
 /// A client for the objects in a bucket, in a prefix within one, or in a database.
 pub struct Store {
     inner: Arc<dyn ObjectStore>,
+    /// Where the table objects are. Without data tables, they are in `inner` like any other.
+    data_tables: Option<Arc<DataTables>>,
     /// The prefix of all object keys.
     base: Path,
     /// The lock that emulates conditional puts in a local directory.
@@ -173,9 +186,10 @@ impl Store {
     ) -> Self {
         Self {
             inner,
+            data_tables: None,
             base,
             lock,
-            cache: BlockCache::new(cache::BUCKET_CACHE_BYTES),
+            cache: BlockCache::for_bucket(),
             uses_conditional_puts: true,
             runtime,
         }
@@ -192,7 +206,7 @@ impl Store {
     /// # Errors
     /// Fails if the cache file cannot be created.
     pub fn enable_disk_cache(&mut self, dir: &std::path::Path, bytes: u64) -> io::Result<()> {
-        self.cache.disk = Some(Arc::new(DiskCache::new(dir, bytes)?));
+        self.cache = self.cache.with_disk(DiskCache::new(dir, bytes)?);
         Ok(())
     }
 
@@ -202,6 +216,11 @@ impl Store {
 
     fn key_for_name(&self, name: &str) -> Path {
         name.split('/').fold(self.base.clone(), Path::join)
+    }
+
+    /// Returns the data tables and the id of an object, if the object belongs there.
+    fn in_tables(&self, location: ObjectLocation) -> Option<(&Arc<DataTables>, DataObjectId)> {
+        self.data_tables.as_ref().zip(location.table_object())
     }
 
     /// Creates a data object or a segment, unless it exists.
@@ -223,6 +242,11 @@ impl Store {
         location: ObjectLocation,
         bytes: Bytes,
     ) -> object_store::Result<PutResponse> {
+        if let Some((tables, object)) = self.in_tables(location) {
+            tables.upload(object, &bytes).await?;
+            self.cache.insert_uploaded(location, bytes);
+            return Ok(PutResponse::Created);
+        }
         let path = self.object_key(location);
         let mode = if self.uses_conditional_puts { PutMode::Create } else { PutMode::Overwrite };
         match self.put_object(&path, bytes.clone().into(), mode).await {
@@ -278,6 +302,9 @@ impl Store {
 
     /// Returns the size of an object in bytes, or `None` if it does not exist.
     async fn size(&self, location: ObjectLocation) -> object_store::Result<Option<u64>> {
+        if let Some((tables, object)) = self.in_tables(location) {
+            return Ok(tables.sizes(&[object]).await?.pop().flatten());
+        }
         match self.inner.head(&self.object_key(location)).await {
             Err(Error::NotFound { .. }) => Ok(None),
             found => found.map(|meta| Some(meta.size)),
@@ -290,17 +317,20 @@ impl Store {
         kind: &str,
         filter: impl Fn(ObjectLocation, &ObjectMeta) -> bool,
     ) -> object_store::Result<Vec<(ObjectLocation, u64)>> {
-        let prefix = self.key_for_name(kind);
-        let mut listing = self.inner.list(Some(&prefix));
+        let mut listing = self.inner.list(Some(&self.key_for_name(kind)));
         let mut selected = Vec::new();
         while let Some(meta) = listing.try_next().await? {
-            let Some(rest) = meta.location.prefix_match(&prefix) else { continue };
-            let rest: Vec<_> = rest.map(|part| part.as_ref().to_owned()).collect();
-            let location = ObjectLocation::from_object_key(&format!("{kind}/{}", rest.join("/")));
-            let location = location.filter(|location| filter(*location, &meta));
+            let location = self.location_of(&meta).filter(|location| filter(*location, &meta));
             selected.extend(location.map(|location| (location, meta.size)));
         }
         Ok(selected)
+    }
+
+    /// Returns `None` for a foreign object.
+    fn location_of(&self, meta: &ObjectMeta) -> Option<ObjectLocation> {
+        let parts = meta.location.prefix_match(&self.base)?;
+        let parts: Vec<_> = parts.map(|part| part.as_ref().to_owned()).collect();
+        ObjectLocation::from_object_key(&parts.join("/"))
     }
 
     /// Returns the object storage's clock, in milliseconds since the Unix epoch, by writing an
@@ -324,6 +354,15 @@ impl Store {
     ) -> Result<(), ReadError> {
         let failed =
             |error: Error| ReadError::Io { file: location.object_key(), error: error.into() };
+        if let Some((tables, object)) = self.in_tables(location) {
+            let mut bytes = Vec::new();
+            while let Some(mut part) = next()? {
+                bytes.append(&mut part);
+            }
+            let put = self.runtime.block_on(tables.put_rewritten(object, &bytes));
+            return put.map_err(|error| failed(error.into()));
+        }
+
         let path = self.object_key(location);
         let _in_runtime = self.runtime.enter();
         let upload = self.runtime.block_on(self.inner.put_multipart(&path)).map_err(failed)?;
@@ -371,26 +410,73 @@ impl Store {
     pub async fn list_older_than(
         &self,
         age: Duration,
-        is_in_use: impl Fn(ObjectLocation) -> bool,
-    ) -> object_store::Result<Vec<ObjectLocation>> {
+        live: &LiveDataObjects,
+    ) -> object_store::Result<ObjectSet> {
         let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         let now_ms = self.read_clock_ms().await?;
-        let is_selected = |location, meta: &ObjectMeta| {
-            now_ms.saturating_sub(last_modified_ms(meta)) >= age_ms && !is_in_use(location)
-        };
+        let is_old = |meta: &ObjectMeta| now_ms.saturating_sub(last_modified_ms(meta)) >= age_ms;
 
-        let mut old = Vec::new();
-        for kind in ["data", "segment"] {
-            let found = self.list(kind, is_selected).await?;
-            old.extend(found.into_iter().map(|(location, _)| location));
+        let mut old = self.list_unreferenced_data(live, is_old).await?;
+        let segments = self.list("segment", |_, meta| is_old(meta)).await?;
+        old.segments.extend(segments.into_iter().map(|(location, _)| location));
+        if let Some(tables) = &self.data_tables {
+            old.data.extend(tables.list_older_than(age, live).await?);
         }
         Ok(old)
     }
 
-    /// Deletes objects. Errors are only logged, because [`list_older_than`](Self::list_older_than)
-    /// finds the objects again.
-    pub async fn delete(&self, locations: Vec<ObjectLocation>) {
-        for location in locations {
+    /// Lists the data objects that are not `live` and satisfy `filter`. It jumps over a long range
+    /// of live objects, once a page of keys has shown that the listing is sorted.
+    async fn list_unreferenced_data(
+        &self,
+        live: &LiveDataObjects,
+        filter: impl Fn(&ObjectMeta) -> bool,
+    ) -> object_store::Result<ObjectSet> {
+        let prefix = self.key_for_name("data");
+        let mut listing = self.inner.list(Some(&prefix));
+        let mut unreferenced = ObjectSet::default();
+        let mut previous = None;
+        let mut is_sorted = true;
+        let mut live_count = 0;
+        while let Some(meta) = listing.try_next().await? {
+            let Some(location) = self.location_of(&meta) else { continue };
+            is_sorted &= previous.replace(location) < Some(location);
+            let Some(range) = live.range_around(location) else {
+                if filter(&meta) {
+                    unreferenced.insert(location);
+                }
+                continue;
+            };
+            live_count += 1;
+            let is_long = range.last - range.first > 2 * LISTING_PAGE_KEYS;
+            if is_sorted && is_long && live_count >= LISTING_PAGE_KEYS {
+                live_count = 0;
+                let last = ObjectLocation::Data { instance: range.instance, number: range.last };
+                listing = self.inner.list_with_offset(Some(&prefix), &self.object_key(last));
+            }
+        }
+        Ok(unreferenced)
+    }
+
+    /// Deletes objects, and frees the space of deleted table objects. The error for a single object
+    /// is only logged, because [`list_older_than`](Self::list_older_than) finds the object again.
+    ///
+    /// # Errors
+    /// Fails if a statement on the data tables fails.
+    pub async fn delete(&self, mut objects: ObjectSet) -> object_store::Result<()> {
+        let Some(tables) = &self.data_tables else {
+            self.delete_each(objects, MAX_CONCURRENT_DELETES).await;
+            return Ok(());
+        };
+        let in_tables = objects.data.extract_if(.., |range| range.first >= FIRST_TABLE_OBJECT);
+        let in_tables: Vec<_> = in_tables.collect();
+        tables.delete(&in_tables).await?;
+        self.delete_each(objects, 1).await;
+        Ok(tables.free_space().await?)
+    }
+
+    async fn delete_each(&self, objects: ObjectSet, concurrency: usize) {
+        let delete = |location| async move {
             if let Err(error) = self.delete_object(&self.object_key(location)).await {
                 tracing::warn!(
                     store = ?self,
@@ -399,7 +485,8 @@ impl Store {
                     "failed to delete an object"
                 );
             }
-        }
+        };
+        stream::iter(objects.into_locations()).for_each_concurrent(concurrency, delete).await;
     }
 }
 
@@ -412,8 +499,16 @@ impl BlockingObjectStore for Store {
         // The parts that start in one block are read together, before the block can be evicted.
         let mut results = vec![Bytes::new(); parts.len()];
         let mut blocks = BTreeMap::<_, Vec<_>>::new();
+        let mut table_parts = Vec::new();
+        let mut table_results = Vec::new();
         for ((location, range), result) in parts.iter().zip(&mut results) {
-            let block = BlockId { location: *location, index: range.start / cache::BLOCK_BYTES };
+            if let Some((_, object)) = self.in_tables(*location) {
+                table_parts.push(ObjectPart { object, range: range.clone() });
+                table_results.push(result);
+                continue;
+            }
+            let block =
+                BlockId { location: *location, index: range.start / self.cache.block_bytes };
             blocks.entry(block).or_default().push((range, result));
         }
 
@@ -426,6 +521,11 @@ impl BlockingObjectStore for Store {
             io::Result::Ok(())
         });
         self.runtime.block_on(reads.buffer_unordered(cache::MAX_REQUESTS).try_collect::<()>())?;
+        if let Some(tables) = &self.data_tables {
+            let fetch = |missed: &[ObjectPart]| self.runtime.block_on(tables.read(missed));
+            let payloads = self.cache.read_payloads(&table_parts, fetch)?;
+            table_results.into_iter().zip(payloads).for_each(|(result, bytes)| *result = bytes);
+        }
 
         for part in results {
             consume(&part);
@@ -437,10 +537,11 @@ impl BlockingObjectStore for Store {
         if !self.cache.is_large_enough_to_prefetch() {
             return;
         }
-        let end = range.end.div_ceil(cache::BLOCK_BYTES);
-        let mut first = range.start / cache::BLOCK_BYTES;
+        let blocks_per_request = PREFETCH_BYTES / self.cache.block_bytes;
+        let end = range.end.div_ceil(self.cache.block_bytes);
+        let mut first = range.start / self.cache.block_bytes;
         while first < end && !range.is_empty() {
-            let blocks = first..end.min((first + 1).next_multiple_of(BLOCKS_PER_PREFETCH));
+            let blocks = first..end.min((first + 1).next_multiple_of(blocks_per_request));
             first = blocks.end;
             let cache = self.cache.clone();
             let store = Arc::clone(&self.inner);
@@ -450,11 +551,22 @@ impl BlockingObjectStore for Store {
     }
 
     fn sizes(&self, locations: &[ObjectLocation]) -> io::Result<Vec<u64>> {
-        let size =
-            |location| async move { Ok(self.inner.head(&self.object_key(location)).await?.size) };
-        let sizes =
-            stream::iter(locations).map(|location| size(*location)).buffered(MAX_CONCURRENT_HEADS);
-        self.runtime.block_on(sizes.try_collect())
+        let mut sizes = Vec::with_capacity(locations.len());
+        let is_in_tables = |location: &ObjectLocation| self.in_tables(*location).is_some();
+        for locations in locations.chunk_by(|a, b| is_in_tables(a) == is_in_tables(b)) {
+            let found = if let Some((tables, _)) = self.in_tables(locations[0]) {
+                let objects: Vec<_> =
+                    locations.iter().filter_map(|location| location.table_object()).collect();
+                self.runtime.block_on(tables.sizes(&objects)).map_err(Error::from)
+            } else {
+                let heads = stream::iter(locations).map(|location| self.size(*location));
+                self.runtime.block_on(heads.buffered(MAX_CONCURRENT_HEADS).try_collect())
+            };
+            for size in found? {
+                sizes.push(size.ok_or(io::ErrorKind::NotFound)?);
+            }
+        }
+        Ok(sizes)
     }
 
     fn create(

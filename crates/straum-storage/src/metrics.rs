@@ -187,7 +187,8 @@ impl Instruments {
             _ = self.store_hedges.get_or_create(&labels);
             _ = self.store_bytes.get_or_create(&labels);
         }
-        for kind in ["Append", "ReadJournal", "Maintenance", "WriteObject", "ReadObject"] {
+        for kind in ["Append", "ReadJournal", "Maintenance", "Upload", "WriteObject", "ReadObject"]
+        {
             _ = self.postgres_seconds.get_or_create(&[("kind", kind)]);
             _ = self.postgres_failures.get_or_create(&[("kind", kind)]);
         }

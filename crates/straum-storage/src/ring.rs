@@ -444,7 +444,7 @@ impl JournalStore for Ring {
                         let slot = self.read_slot(position).await?;
                         return Ok(matches!(slot, Slot::Holds(_, stored) if stored == entry));
                     }
-                    PutResponse::Unknown => {}
+                    PutResponse::MissingObject | PutResponse::Unknown => {}
                 }
             }
             Ok(false)

@@ -495,8 +495,8 @@ impl ClusterLoop {
         }
 
         let bootstrap = if self.cluster().is_ready { None } else { self.broker.bootstrap_write() };
-        let upload_interval =
-            self.broker.upload_interval().filter(|_| self.broker.runs_maintenance());
+        let upload_interval = self.broker.upload_interval();
+        let runs_maintenance = self.broker.runs_maintenance();
         let Broker { journal: JournalBackend::Cluster(cluster), coordinator, image, .. } =
             &mut self.broker
         else {
@@ -518,7 +518,7 @@ impl ClusterLoop {
                 }
             }
             batches.extend(bootstrap);
-            batches.extend(upload_interval.and_then(|interval| journal.freeze_request(interval)));
+            batches.extend(journal.freeze_request(upload_interval).filter(|_| runs_maintenance));
 
             let is_due = !batches.is_empty();
             for mut batch in batches {

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use straum_engine::replica::{
     AppliedChanges, ChainFault, Effect, GetResponse, JournalProfile, MAX_SEGMENT_LIST_BYTES,
-    ObjectLocation, ObjectStorageSettings, PacingSettings, PutResponse, Replica, ReplicaFailure,
-    ReplicaSettings, RewrittenSegments, SegmentListSize, Snapshot,
+    ObjectLocation, ObjectSet, ObjectStorageSettings, PacingSettings, PutResponse, Replica,
+    ReplicaFailure, ReplicaSettings, RewrittenSegments, SegmentListSize, Snapshot,
 };
 use straum_engine::{
     Engine, JournalId, Now, OpenError, Outcome, Position, ReadError, Rejection, RequestToken,
@@ -50,6 +50,12 @@ const HALT_LINGER: Duration = Duration::from_millis(300);
 
 /// This fraction of the upload interval is left for requesting a segment and uploading it.
 const UPLOAD_TIME_DIVISOR: u32 = 5;
+
+/// The pause after a failed attempt to create the data tables.
+const DATA_TABLES_RETRY_INTERVAL: Duration = Duration::from_secs(30);
+
+/// A pause between rewrites ends early once this many segments have been added.
+const SEGMENTS_PER_PAUSE: usize = 8;
 
 /// The limits that depend on the kind of storage.
 struct StorageLimits {
@@ -121,7 +127,9 @@ pub(crate) enum StorageEvent {
     /// A rewrite of segments has ended. `None` if there was nothing to do, or it failed.
     Rewritten(Option<RewrittenSegments>),
     /// These objects are old enough to be deleted if they are unreferenced.
-    OldObjects(Vec<ObjectLocation>),
+    OldObjects(ObjectSet),
+    /// The database has its data tables.
+    DataTablesCreated,
     /// A check that the storage still has the applied history has ended.
     HistoryChecked(Result<(), CheckError>),
     /// A trim of the journal has ended. It found that these segments exist.
@@ -156,7 +164,7 @@ pub(crate) struct JournalProgress {
 struct GcCandidates {
     /// The read barrier after which all references to the objects are known.
     barrier: RequestToken,
-    locations: Vec<ObjectLocation>,
+    objects: ObjectSet,
 }
 
 /// A put of an entry to a bucket.
@@ -193,8 +201,13 @@ pub struct ClusterJournal {
     entry_reads: BTreeMap<Position, Option<AbortHandle>>,
     /// The entries in the channel of events.
     queued_entries: Arc<Pool>,
-    is_rewriting: bool,
+    /// The task that creates the data tables, once it has been started.
+    data_tables_creation: Option<AbortHandle>,
+    /// Whether a rewrite or a listing of old objects is running. A collection would void a rewrite.
+    is_maintaining: bool,
+    /// The next rewrite starts at this time, or at this number of listed segments.
     rewrite_at_ns: u64,
+    rewrite_at_segments: usize,
     gc_at_ns: u64,
     /// The time of the next trim; `u64::MAX` while a trim runs.
     trim_at_ns: u64,
@@ -262,6 +275,7 @@ impl ClusterJournal {
         let (event_sender, event_receiver) = unbounded();
         Ok(Self {
             may_lack_snapshot,
+            rewrite_at_segments: replica.listed_segment_count() + SEGMENTS_PER_PAUSE,
             replica,
             store,
             runtime,
@@ -280,7 +294,8 @@ impl ClusterJournal {
             entry_upload: None,
             entry_reads: BTreeMap::new(),
             queued_entries: entry_queue(),
-            is_rewriting: false,
+            data_tables_creation: None,
+            is_maintaining: false,
             rewrite_at_ns: limits.rewrite_pause_ns,
             gc_at_ns: limits.gc_interval_ns,
             trim_at_ns: TRIM_INTERVAL_NS,
@@ -372,6 +387,28 @@ impl ClusterJournal {
         if version.has_poly1305() {
             self.peers.mac_algorithm = MacAlgorithm::Poly1305;
         }
+        if version.has_data_tables()
+            && self.store.profile == JournalProfile::Database
+            && self.is_ready()
+            && self.data_tables_creation.is_none()
+        {
+            self.data_tables_creation = Some(self.create_data_tables());
+        }
+    }
+
+    fn create_data_tables(&self) -> AbortHandle {
+        let database = self.store.database.clone();
+        let events = self.event_sender.clone();
+        let task = self.runtime.spawn(async move {
+            while let Some(database) = &database
+                && let Err(error) = database.create_data_tables().await
+            {
+                tracing::warn!(%error, "cannot create the data tables; records are written twice");
+                sleep(DATA_TABLES_RETRY_INTERVAL).await;
+            }
+            events.send(StorageEvent::DataTablesCreated).ok();
+        });
+        task.abort_handle()
     }
 
     #[expect(clippy::cast_possible_truncation, reason = "64 bits hold 584 years")]
@@ -405,10 +442,12 @@ impl ClusterJournal {
     }
 
     /// Returns the write that starts a segment, if the oldest change would otherwise not be
-    /// uploaded within `upload_interval`.
-    pub(crate) fn freeze_request(&self, upload_interval: Duration) -> Option<WriteBatch> {
-        let max_age = upload_interval.saturating_sub(upload_interval / UPLOAD_TIME_DIVISOR);
-        self.replica.freeze_request(self.now_ns(), max_age.as_millis().try_into().ok()?)
+    /// uploaded within `upload_interval`, or if much has been written to the data tables.
+    pub(crate) fn freeze_request(&self, upload_interval: Option<Duration>) -> Option<WriteBatch> {
+        let max_age_ms = upload_interval.and_then(|interval| {
+            interval.saturating_sub(interval / UPLOAD_TIME_DIVISOR).as_millis().try_into().ok()
+        });
+        self.replica.freeze_request(self.now_ns(), max_age_ms)
     }
 
     /// Sets a barrier that completes when every entry that exists now is applied. Concurrent
@@ -499,7 +538,8 @@ impl ClusterJournal {
                 drop(queued);
             }
             StorageEvent::Rewritten(rewritten) => {
-                self.is_rewriting = false;
+                self.is_maintaining = false;
+                self.rewrite_at_segments = self.replica.listed_segment_count() + SEGMENTS_PER_PAUSE;
                 let pause_ns = if rewritten.is_some() { 0 } else { self.limits.rewrite_pause_ns };
                 self.rewrite_at_ns = now_ns + pause_ns;
                 if let Some(segments) = rewritten {
@@ -518,10 +558,12 @@ impl ClusterJournal {
                 self.stored_segments.extend(segments);
                 self.trim_at_ns = now_ns + TRIM_INTERVAL_NS;
             }
+            StorageEvent::DataTablesCreated => self.replica.enable_data_tables(now_ns),
             StorageEvent::PeerRefused(id) => self.refusing_peers.push(id),
             // A broker that was paused may not know all references yet.
-            StorageEvent::OldObjects(locations) => {
-                self.gc_candidates = Some(GcCandidates { barrier: self.read_barrier(), locations });
+            StorageEvent::OldObjects(objects) => {
+                self.is_maintaining = false;
+                self.gc_candidates = Some(GcCandidates { barrier: self.read_barrier(), objects });
             }
         }
     }
@@ -569,7 +611,7 @@ impl ClusterJournal {
         let has_passed =
             |candidates: &mut GcCandidates| ready.read_barriers.contains(&candidates.barrier);
         if let Some(candidates) = self.gc_candidates.take_if(has_passed) {
-            self.delete_unreferenced(&candidates.locations, now_ns);
+            self.delete_unreferenced(&candidates.objects, now_ns);
         }
 
         let by_proposal = ready.outcomes.chunk_by(|(left, _), (right, _)| left == right);
@@ -590,7 +632,7 @@ impl ClusterJournal {
     }
 
     /// Starts to delete those of `candidates` that the journal does not reference.
-    fn delete_unreferenced(&mut self, candidates: &[ObjectLocation], now_ns: u64) {
+    fn delete_unreferenced(&mut self, candidates: &ObjectSet, now_ns: u64) {
         let store = self.store.clone();
         let garbage = self.replica.find_garbage(now_ns, candidates);
         let unconfirmed = self.unconfirmed_segments();
@@ -764,13 +806,15 @@ impl ClusterJournal {
             self.trim();
         }
         // The segment that a rewrite is uploading is not referenced yet.
-        if self.is_rewriting || self.replica.is_rewriting() {
+        if self.is_maintaining || self.gc_candidates.is_some() || self.replica.is_rewriting() {
             return;
         }
         if now_ns >= self.gc_at_ns {
             self.warn_of_long_segment_list();
             self.collect_garbage();
-        } else if now_ns >= self.rewrite_at_ns {
+        } else if now_ns >= self.rewrite_at_ns
+            || self.replica.listed_segment_count() >= self.rewrite_at_segments
+        {
             self.rewrite_segments(report);
         }
     }
@@ -818,7 +862,7 @@ impl ClusterJournal {
     fn rewrite_segments(&mut self, report: impl FnMut(&ReadError) + Send + 'static) {
         let Some(rewrite) = self.replica.next_rewrite() else { return };
         let events = self.event_sender.clone();
-        self.is_rewriting = true;
+        self.is_maintaining = true;
         self.runtime.spawn_blocking(move || {
             let rewritten = rewrite.run_and_report(report).unwrap_or_else(|error| {
                 tracing::warn!(%error, "segment rewrite failed");
@@ -832,16 +876,17 @@ impl ClusterJournal {
     /// Starts a garbage collection, by listing the objects that are old enough to be deleted.
     fn collect_garbage(&mut self) {
         self.gc_at_ns = self.now_ns() + self.limits.gc_interval_ns;
-        self.rewrite_at_ns = self.now_ns() + self.limits.rewrite_pause_ns;
+        self.is_maintaining = true;
         let store = Arc::clone(&self.store.objects);
         let events = self.event_sender.clone();
         let age = self.limits.min_garbage_age;
-        let is_in_use = self.replica.data_objects_in_use();
+        let live = self.replica.live_data_objects();
         self.runtime.spawn(async move {
-            match store.list_older_than(age, is_in_use).await {
-                Ok(locations) => _ = events.send(StorageEvent::OldObjects(locations)),
-                Err(error) => tracing::warn!(?store, %error, "garbage collection failed"),
-            }
+            let old = store.list_older_than(age, &live).await.unwrap_or_else(|error| {
+                tracing::warn!(?store, %error, "garbage collection failed");
+                ObjectSet::default()
+            });
+            events.send(StorageEvent::OldObjects(old)).ok();
         });
     }
 

@@ -9,7 +9,7 @@
 //! | Version | Since | What it adds |
 //! |---|---|---|
 //! | 1 | 0.2.0 | |
-//! | 2 | 0.3.0 | Entries that request a segment; Poly1305 between brokers |
+//! | 2 | 0.3.0 | Entries that request a segment; Poly1305 between brokers; data tables |
 
 use straum_engine::{Engine, RegisterVersion};
 
@@ -86,6 +86,11 @@ impl ClusterVersion {
 
     /// Returns whether all brokers accept Poly1305 as the MAC of their messages.
     pub(crate) fn has_poly1305(self) -> bool {
+        self.level >= 2
+    }
+
+    /// Returns whether all brokers can read records from the data tables of a database.
+    pub(crate) fn has_data_tables(self) -> bool {
         self.level >= 2
     }
 

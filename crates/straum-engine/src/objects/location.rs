@@ -1,6 +1,12 @@
 //! The locations of a cluster journal's objects, and their object keys.
 
+use super::DataObjectId;
 use crate::offset::Position;
+
+/// Data objects from this number on are **table objects**: a database keeps them in its data tables,
+/// and an entry that refers to one is appended only if the object exists. Other data objects never
+/// get near this number.
+pub const FIRST_TABLE_OBJECT: u64 = 1 << 32;
 
 /// The location of an object in the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -13,7 +19,7 @@ pub enum ObjectLocation {
     Data {
         /// The instance of the replica that uploads it.
         instance: u64,
-        /// Its sequence number within that instance, starting at 1.
+        /// Its sequence number within that instance, from 1 or from [`FIRST_TABLE_OBJECT`].
         number: u64,
     },
     /// A sorted segment. The driver must respond to every put of one.
@@ -26,6 +32,12 @@ pub enum ObjectLocation {
 }
 
 impl ObjectLocation {
+    /// Returns the id of a [table object](FIRST_TABLE_OBJECT), and `None` for any other location.
+    pub fn table_object(self) -> Option<DataObjectId> {
+        let Self::Data { instance, number } = self else { return None };
+        (number >= FIRST_TABLE_OBJECT).then_some(DataObjectId { instance, number })
+    }
+
     /// Returns the unique object key, which starts with the kind of object and a slash. Keys of
     /// entries and of segments sort by position.
     pub fn object_key(self) -> String {

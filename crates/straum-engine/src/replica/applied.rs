@@ -178,10 +178,11 @@ impl AppliedState {
                 };
                 // A reference counts even on a conflict: an object is garbage collected only after
                 // its instance has referenced it.
-                if let Command::AppendRef(PayloadRef { append, .. }) = command
+                if let Command::AppendRef(PayloadRef { append, size_bytes }) = command
                     && let Some(PayloadPointer { number, .. }) =
                         PayloadPointer::decode(append.payload)
                 {
+                    summary.external_bytes += u64::from(*size_bytes);
                     let known = objects.unwrap_or(number..=number);
                     objects = Some(number.min(*known.start())..=number.max(*known.end()));
                 }

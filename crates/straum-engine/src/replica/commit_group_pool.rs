@@ -65,6 +65,11 @@ impl CommitGroupPool {
         std::mem::take(&mut self.groups).into_iter().map(|pooled| pooled.bytes).collect()
     }
 
+    /// Drops the commit groups that their senders put themselves after a timeout.
+    pub(super) fn drop_forwarded(&mut self) {
+        self.groups.retain(|pooled| pooled.is_internal);
+    }
+
     /// Returns whether the pool has a segment list update.
     pub(super) fn has_segment_list_update(&self) -> bool {
         self.groups.iter().any(|pooled| pooled.is_list_update)

@@ -16,6 +16,7 @@
 //! and the index (8 bytes each), and the body. The index is an entry's position, a run's number, or
 //! 0 for a message. `docs/internals/formats.md` has diagrams.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use crate::bytes::{ByteReader, put_bytes, put_varint};
@@ -24,6 +25,7 @@ use crate::command::encoding::put_command;
 use crate::command::write_batch::DecodedWriteBatch;
 use crate::files::header::{CRC_BYTES, FORMAT_VERSION, UnsupportedVersion};
 use crate::identity::{JOURNAL_ID_BYTES, JournalId};
+use crate::objects::{DataObjectId, PayloadPointer};
 use crate::offset::Position;
 use crate::predecessor::{JournalEnd, Predecessor};
 
@@ -88,6 +90,24 @@ fn encode_envelope(kind: u8, identity: &JournalId, index: u64, body: &[u8]) -> V
 /// [`FormatError::Version`] or [`FormatError::Malformed`].
 pub fn entry_checksum(bytes: &[u8], position: Position) -> Result<u32, FormatError> {
     decode_envelope(bytes, position).map(|envelope| envelope.checksum)
+}
+
+/// Returns the [table objects](super::FIRST_TABLE_OBJECT) that the entry at `position` refers to.
+///
+/// # Errors
+/// [`FormatError::Version`] or [`FormatError::Malformed`].
+pub fn referenced_table_objects(
+    bytes: &[u8],
+    position: Position,
+) -> Result<BTreeSet<DataObjectId>, FormatError> {
+    let (_, entry) = decode_entry(bytes, position)?;
+    let write_batches = entry.groups.iter().flat_map(CommitGroup::write_batches);
+    let commands = write_batches.flat_map(|write_batch| write_batch.commands);
+    let objects = commands.filter_map(|command| {
+        let Command::AppendRef(reference) = command else { return None };
+        PayloadPointer::decode(reference.append.payload)?.object_location().table_object()
+    });
+    Ok(objects.collect())
 }
 
 /// Returns the checksum that the first bytes of an entry state, without verifying it.

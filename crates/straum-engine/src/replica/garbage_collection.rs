@@ -7,16 +7,14 @@
 //!   are settled. Later objects can never be referenced once an entry has terminated the instance.
 //!   If the replica is still alive, it sees that entry and restarts.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 
 use super::Replica;
 use super::format::CommitGroup;
-use super::rewriting::segment_location;
-use super::segments::DataObjectRange;
+use super::segments::{DataObjectRange, SegmentTracker};
 use crate::command::Command;
 use crate::command::encoding::put_command;
 use crate::objects::location::ObjectLocation;
-use crate::offset::Position;
 use crate::state::instances::{FINAL_COMMIT_GROUP, MAX_INSTANCES};
 
 /// The maximum number of instances terminated at once. Each terminated instance evicts another from
@@ -30,26 +28,103 @@ pub(super) struct ObsoleteSegments {
     segments: BTreeSet<ObjectLocation>,
 }
 
-/// The objects that may hold live payloads or may be read at startup.
-#[derive(Debug, Default)]
-struct LiveObjects {
-    /// The data objects of each instance. Once all are added, both the starts and the ends ascend.
-    data: HashMap<u64, Vec<DataObjectRange>>,
-    segments: BTreeSet<ObjectLocation>,
-    /// Segments that start at or after this position may be about to be listed, or are spares of the
-    /// newest snapshot.
-    segments_end: Position,
+/// Segments and data objects. There may be millions of the latter, so they are named by ranges.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ObjectSet {
+    /// The segments.
+    pub segments: Vec<ObjectLocation>,
+    /// The data objects. Those inside a range need not all exist.
+    pub data: Vec<DataObjectRange>,
 }
 
-impl LiveObjects {
-    fn add(&mut self, data: &DataObjectRange) {
-        self.data.entry(data.instance).or_default().push(*data);
+impl ObjectSet {
+    /// Adds a segment or a data object. Ignores any other location.
+    pub fn insert(&mut self, location: ObjectLocation) {
+        match (location, self.data.last_mut()) {
+            (ObjectLocation::Segment { .. }, _) => self.segments.push(location),
+            (ObjectLocation::Data { instance, number }, Some(range))
+                if range.instance == instance && range.last.checked_add(1) == Some(number) =>
+            {
+                range.last = number;
+            }
+            (ObjectLocation::Data { instance, number }, _) => {
+                self.data.push(DataObjectRange { instance, first: number, last: number });
+            }
+            (ObjectLocation::Entry(_) | ObjectLocation::Run(_), _) => {}
+        }
     }
 
-    fn contains_data_object(&self, instance: u64, number: u64) -> bool {
-        let Some(ranges) = self.data.get(&instance) else { return false };
-        let after = ranges.partition_point(|range| range.first <= number);
-        ranges[..after].last().is_some_and(|range| number <= range.last)
+    /// Returns each object of the set.
+    pub fn into_locations(self) -> impl Iterator<Item = ObjectLocation> + Send {
+        let data = self.data.into_iter().flat_map(|DataObjectRange { instance, first, last }| {
+            (first..=last).map(move |number| ObjectLocation::Data { instance, number })
+        });
+        data.chain(self.segments)
+    }
+}
+
+impl FromIterator<ObjectLocation> for ObjectSet {
+    fn from_iter<T: IntoIterator<Item = ObjectLocation>>(locations: T) -> Self {
+        let mut set = Self::default();
+        locations.into_iter().for_each(|location| set.insert(location));
+        set
+    }
+}
+
+/// The data objects that may hold live payloads.
+#[derive(Clone, Debug, Default)]
+pub struct LiveDataObjects {
+    /// Invariant: sorted, and no two ranges overlap or are adjacent.
+    ranges: Vec<DataObjectRange>,
+}
+
+impl FromIterator<DataObjectRange> for LiveDataObjects {
+    fn from_iter<T: IntoIterator<Item = DataObjectRange>>(ranges: T) -> Self {
+        let mut ranges = Vec::from_iter(ranges);
+        ranges.sort_unstable_by_key(|range| (range.instance, range.first));
+        ranges.dedup_by(|next, kept| {
+            let is_joined =
+                next.instance == kept.instance && next.first <= kept.last.saturating_add(1);
+            if is_joined {
+                kept.last = kept.last.max(next.last);
+            }
+            is_joined
+        });
+        Self { ranges }
+    }
+}
+
+impl LiveDataObjects {
+    fn overlapping(&self, range: DataObjectRange) -> impl Iterator<Item = &DataObjectRange> {
+        let DataObjectRange { instance, first, last } = range;
+        let start =
+            self.ranges.partition_point(|live| (live.instance, live.last) < (instance, first));
+        self.ranges[start..]
+            .iter()
+            .take_while(move |live| live.instance == instance && live.first <= last)
+    }
+
+    /// Returns the longest range of live data objects that includes `location`.
+    pub fn range_around(&self, location: ObjectLocation) -> Option<DataObjectRange> {
+        let ObjectLocation::Data { instance, number } = location else { return None };
+        self.overlapping(DataObjectRange { instance, first: number, last: number }).next().copied()
+    }
+
+    /// Returns the parts of `range` that are not live, in order.
+    pub fn gaps(&self, range: DataObjectRange) -> Vec<DataObjectRange> {
+        let mut gaps = Vec::new();
+        let mut rest = range;
+        for live in self.overlapping(range) {
+            if rest.first < live.first {
+                gaps.push(DataObjectRange { last: live.first - 1, ..rest });
+            }
+            if live.last >= rest.last {
+                return gaps;
+            }
+            rest.first = live.last + 1;
+        }
+        gaps.push(rest);
+        gaps
     }
 }
 
@@ -59,52 +134,55 @@ impl Replica {
     /// replica that takes longer has to restart. Complete a [read barrier](Self::read_barrier)
     /// after listing the candidates, because a stale replica would declare live peers dead. Call
     /// this periodically: some objects become deletable only after another entry.
-    pub fn find_garbage(
-        &mut self,
-        now_ns: u64,
-        candidates: &[ObjectLocation],
-    ) -> Vec<ObjectLocation> {
+    pub fn find_garbage(&mut self, now_ns: u64, candidates: &ObjectSet) -> ObjectSet {
         if !self.is_ready()
             || self.fetcher.is_behind(self.applied.next_position())
             || self.has_sorting_backlog()
         {
-            return Vec::new();
+            return ObjectSet::default();
         }
+        let data = self.find_dead_data_objects(&candidates.data);
+        let segments = self.find_dead_segments(&candidates.segments);
+        self.advance(now_ns);
+        ObjectSet { segments, data }
+    }
 
-        let live = self.live_objects();
+    fn find_dead_data_objects(&mut self, candidates: &[DataObjectRange]) -> Vec<DataObjectRange> {
+        let live = self.live_data_objects();
         let mut garbage = Vec::new();
-        let mut segments = BTreeSet::new();
         let mut to_terminate = BTreeSet::new();
-        for location in candidates {
-            match *location {
-                ObjectLocation::Data { instance, number }
-                    if !live.contains_data_object(instance, number) =>
-                {
-                    let instance_state = self.applied.state().instances.get(instance);
-                    if instance_state.is_some_and(|state| {
-                        number <= state.last_object || state.last_commit_group == FINAL_COMMIT_GROUP
-                    }) {
-                        garbage.push(*location);
-                    } else if !self.local_requests.is_local_instance(instance) {
-                        to_terminate.insert(instance);
-                    }
-                }
-                ObjectLocation::Segment { first_position, .. }
-                    if first_position < live.segments_end && !live.segments.contains(location) =>
-                {
-                    segments.insert(*location);
-                }
-                _ => {}
+        for range in candidates.iter().flat_map(|range| live.gaps(*range)) {
+            let last_settled = match self.applied.state().instances.get(range.instance) {
+                Some(instance) if instance.last_commit_group == FINAL_COMMIT_GROUP => u64::MAX,
+                Some(instance) => instance.last_object,
+                None => 0,
+            };
+            if range.first <= last_settled {
+                garbage.push(DataObjectRange { last: range.last.min(last_settled), ..range });
+            }
+            if range.last > last_settled && !self.local_requests.is_local_instance(range.instance) {
+                to_terminate.insert(range.instance);
             }
         }
         for instance in to_terminate.into_iter().take(MAX_TERMINATED_INSTANCES) {
             self.terminate_instance(instance);
         }
+        garbage
+    }
 
-        let Some(mut list) = self.applied.segment_tracker().map(|segments| segments.list.clone())
-        else {
-            return garbage;
+    fn find_dead_segments(&mut self, candidates: &[ObjectLocation]) -> Vec<ObjectLocation> {
+        let Some(tracker) = self.applied.segment_tracker() else { return Vec::new() };
+        let mut list = tracker.list.clone();
+        let listed: BTreeSet<_> = self.listed_segments().collect();
+        // Segments from here on may be about to be listed, or are spares of the newest snapshot.
+        let newest = list.segments.last().map_or(0, |newest| newest.sorted.header.first_position);
+        let is_obsolete = |location: &ObjectLocation| {
+            matches!(*location, ObjectLocation::Segment { first_position, .. }
+                if first_position < newest && !listed.contains(location))
         };
+        let segments: BTreeSet<_> = candidates.iter().copied().filter(is_obsolete).collect();
+
+        let mut garbage = Vec::new();
         if self.obsolete_segments.epoch != list.epoch {
             garbage.extend(segments.intersection(&self.obsolete_segments.segments));
         }
@@ -113,43 +191,16 @@ impl Replica {
             list.epoch += 1;
             self.propose_segment_list(&list);
         }
-        self.advance(now_ns);
         garbage
     }
 
-    /// Returns a test for the data objects that are referenced now. They need not be among the
+    /// Returns the data objects that the applied state references. They need not be among the
     /// candidates for [`find_garbage`](Self::find_garbage).
-    pub fn data_objects_in_use(&self) -> impl Fn(ObjectLocation) -> bool + use<> {
-        let live = self.live_objects();
-        move |location| {
-            matches!(location, ObjectLocation::Data { instance, number }
-                if live.contains_data_object(instance, number))
-        }
-    }
-
-    /// Returns the objects that the applied state references.
-    fn live_objects(&self) -> LiveObjects {
-        let mut live = LiveObjects::default();
+    pub fn live_data_objects(&self) -> LiveDataObjects {
         let instances = self.applied.state().instances.iter();
-        instances.filter_map(DataObjectRange::unsorted_of).for_each(|data| live.add(&data));
-        if let Some(segments) = self.applied.segment_tracker() {
-            segments.data_objects().for_each(|data| live.add(data));
-            let list = &segments.list;
-            live.segments =
-                list.segments.iter().map(|listed| segment_location(&listed.sorted)).collect();
-            let newest = list.segments.last();
-            live.segments_end = newest.map_or(0, |newest| newest.sorted.header.first_position);
-        }
-        for ranges in live.data.values_mut() {
-            ranges.sort_unstable_by_key(|range| (range.first, range.last));
-            // Make the ends ascend too. Ranges overlap only in segments that a repair wrote.
-            let mut end = 0;
-            for range in ranges {
-                end = end.max(range.last);
-                range.last = end;
-            }
-        }
-        live
+        let sorted = self.applied.segment_tracker().into_iter();
+        let sorted = sorted.flat_map(SegmentTracker::data_objects).copied();
+        instances.filter_map(DataObjectRange::unsorted_of).chain(sorted).collect()
     }
 
     /// Terminates an instance, so that none of its commit groups takes effect afterwards.
@@ -158,5 +209,28 @@ impl Replica {
         put_command(&Command::NO_OP, &mut body);
         let group = CommitGroup { instance, number: FINAL_COMMIT_GROUP, body: &body };
         self.pool.add(&group, &self.applied);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gaps_are_exactly_the_objects_that_are_not_live() {
+        let mut rng = fastrand::Rng::with_seed(1);
+        let mut random_range = || {
+            let first = rng.u64(1..20);
+            DataObjectRange { instance: rng.u64(..3), first, last: first + rng.u64(..6) }
+        };
+        for _ in 0..1_000 {
+            let ranges: [_; 8] = std::array::from_fn(|_| random_range());
+            let live = LiveDataObjects::from_iter(ranges);
+            let wanted @ DataObjectRange { instance, first, last } = random_range();
+            let is_dead =
+                |number: &u64| !ranges.iter().any(|live| live.contains(instance, *number));
+            let gaps = live.gaps(wanted).into_iter().flat_map(|gap| gap.first..=gap.last);
+            assert!(gaps.eq((first..=last).filter(is_dead)), "{wanted:?} in {ranges:?}");
+        }
     }
 }

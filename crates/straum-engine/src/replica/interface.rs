@@ -124,6 +124,9 @@ pub enum PutResponse {
     Created,
     /// The object already existed.
     AlreadyExists,
+    /// The entry was not created, because it refers to a [table object](super::FIRST_TABLE_OBJECT)
+    /// that the database lacks. A crash or a failover can lose one until an entry refers to it.
+    MissingObject,
     /// The request failed or timed out. The object may or may not exist.
     Unknown,
 }

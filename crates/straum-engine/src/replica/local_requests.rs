@@ -35,6 +35,9 @@ pub(super) struct LocalRequestQueue {
     queued_bytes: usize,
     /// Invariant: the total size of `urgent`, in bytes.
     urgent_bytes: usize,
+    /// The size of the requests that were queued without being buffered since the last commit group
+    /// was sealed, in bytes.
+    bypassing_bytes: usize,
     sealed: Option<SealedCommitGroup>,
     /// Whether the requests in `queue` have to wait.
     pub(super) has_backpressure: bool,
@@ -84,6 +87,7 @@ impl LocalRequestQueue {
             next_sequence: 0,
             queued_bytes: 0,
             urgent_bytes: 0,
+            bypassing_bytes: 0,
             sealed: None,
             has_backpressure: false,
         }
@@ -98,6 +102,7 @@ impl LocalRequestQueue {
         command_count: usize,
     ) -> Result<(), Rejection> {
         check_room(self.queued_bytes, &body)?;
+        self.bypassing_bytes += body.len();
         self.push_all(vec![Requester { token, command_count }], body);
         Ok(())
     }
@@ -130,6 +135,10 @@ impl LocalRequestQueue {
 
     pub(super) fn queued_bytes(&self) -> usize {
         self.queued_bytes
+    }
+
+    pub(super) fn bypassing_bytes(&self) -> usize {
+        self.bypassing_bytes
     }
 
     /// Returns whether new requests must be rejected, also those that would be buffered first.
@@ -187,6 +196,7 @@ impl LocalRequestQueue {
         let max_bytes = self.profile.max_group_bytes();
         self.urgent_bytes -= take_requests(&mut self.urgent, max_bytes, &mut group);
         if !self.has_backpressure {
+            self.bypassing_bytes = 0;
             self.queued_bytes -= take_requests(&mut self.queue, max_bytes, &mut group);
         }
         let QueuedRequest { requesters, body } = group;

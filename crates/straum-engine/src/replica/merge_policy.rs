@@ -1,8 +1,8 @@
-//! Decides which segments to merge, from their sizes alone.
+//! Decides which segments to merge, from their sizes and their numbers of data objects.
 //!
 //! Small segments are merged eight at a time, until they exceed 128 MiB. Merging those again would
 //! write every pointer once more, so that happens only while the segment list is long. Merging ends
-//! when no two neighbors fit into one segment, so the segments then average over 1.5 GiB.
+//! when no two neighbors fit into one segment, so the segments then average over half a limit.
 
 use std::ops::Range;
 
@@ -16,6 +16,10 @@ const MAX_TIERED_BYTES: u64 = 128 << 20;
 /// and pointers can grow when they are rewritten.
 const MAX_SEGMENT_BYTES: u64 = 3 << 30;
 
+/// The maximum number of data objects that a merged segment refers to. A rewrite needs about 200
+/// bytes of memory for each.
+const MAX_SEGMENT_OBJECTS: u64 = 1 << 19;
+
 /// The number of newest segments that only tiered merges take. Otherwise a large segment would be
 /// written again for every few small ones that follow it.
 const RECENT_SEGMENTS: usize = 2 * MERGE_FAN_IN;
@@ -26,6 +30,8 @@ pub(super) struct MergeCandidate {
     pub(super) size_bytes: u64,
     /// The part that a merge copies, which excludes the snapshot.
     pub(super) copied_bytes: u64,
+    /// The number of data objects that it refers to.
+    pub(super) object_count: u64,
     pub(super) is_readable: bool,
 }
 
@@ -47,10 +53,15 @@ fn select_tier(segments: &[MergeCandidate]) -> Option<Range<usize>> {
         let sizes = window.iter().map(|segment| segment.size_bytes);
         2 * sizes.clone().max().unwrap_or(0) <= sizes.sum()
     };
+    let has_few_objects = |window: &[MergeCandidate]| {
+        window.iter().map(|segment| segment.object_count).sum::<u64>() <= MAX_SEGMENT_OBJECTS
+    };
     let mut costs = segments
         .windows(MERGE_FAN_IN)
         .enumerate()
-        .filter(|(_, window)| window.iter().all(is_small) && is_balanced(window))
+        .filter(|(_, window)| {
+            window.iter().all(is_small) && is_balanced(window) && has_few_objects(window)
+        })
         .map(|(start, window)| {
             (start, window.iter().map(|segment| segment.copied_bytes).sum::<u64>())
         });
@@ -64,9 +75,13 @@ fn select_tier(segments: &[MergeCandidate]) -> Option<Range<usize>> {
 fn select_consolidation(segments: &[MergeCandidate]) -> Option<Range<usize>> {
     let longest_range = |start: usize| {
         let mut total_bytes = 0;
+        let mut total_objects = 0;
         let fitting = segments[start..].iter().take(MERGE_FAN_IN).take_while(|segment| {
             total_bytes += segment.copied_bytes;
-            segment.is_readable && total_bytes <= MAX_SEGMENT_BYTES
+            total_objects += segment.object_count;
+            segment.is_readable
+                && total_bytes <= MAX_SEGMENT_BYTES
+                && total_objects <= MAX_SEGMENT_OBJECTS
         });
         start..start + fitting.count()
     };
@@ -82,7 +97,7 @@ mod tests {
 
     fn segment(copied_bytes: u64, snapshot_bytes: u64) -> MergeCandidate {
         let size_bytes = copied_bytes + snapshot_bytes;
-        MergeCandidate { size_bytes, copied_bytes, is_readable: true }
+        MergeCandidate { size_bytes, copied_bytes, object_count: 0, is_readable: true }
     }
 
     /// Merges until nothing is selected. Returns the number of bytes written.
@@ -120,6 +135,14 @@ mod tests {
                 assert!(written_bytes <= max_writes * new_bytes, "{burst}: {written_bytes}");
             }
         }
+    }
+
+    #[test]
+    fn merge_is_limited_by_the_number_of_objects() {
+        let object_count = MAX_SEGMENT_OBJECTS / 3;
+        let segments = [MergeCandidate { object_count, ..segment(MIB, 0) }; 100];
+        assert_eq!(select_merge(&segments, false), None);
+        assert_eq!(select_merge(&segments, true), Some(0..3));
     }
 
     #[test]

@@ -61,9 +61,9 @@ impl JournalProfile {
     }
 
     /// Returns the minimum size of a payload that is moved to a data object, in bytes. For a
-    /// smaller payload a reference saves little, but no buffered payload may reach a database.
+    /// smaller payload a reference saves little, but no diskless payload may reach a database.
     pub(super) fn min_external_payload_bytes(self) -> usize {
-        if self.has_database() { 1 } else { MIN_EXTERNAL_PAYLOAD_BYTES }
+        if self == Self::DatabaseAndBucket { 1 } else { MIN_EXTERNAL_PAYLOAD_BYTES }
     }
 
     /// Returns the minimum timeout of a forwarded commit group. With a database, a busy peer's

@@ -1,5 +1,5 @@
 //! This replica's entry for the next position, held until that position is applied. It is
-//! immutable: a replica always puts the same entry at a given position.
+//! immutable: a replica puts the same entry at a given position, unless it withdraws the proposal.
 
 use std::sync::Arc;
 
@@ -24,6 +24,7 @@ pub(super) struct Proposal {
 /// |---|---|---|
 /// | `InFlight` | created | the proposed entry is applied |
 /// | `InFlight` | already exists | `AlreadyExists` |
+/// | any | missing object | the proposal is withdrawn |
 /// | `InFlight` | error | `Failed` |
 /// | `InFlight`, `Failed` | timeout | `Unknown`: the position is read |
 /// | `Unknown` | entry found | it is applied, no matter which replica created it |

@@ -4,6 +4,9 @@
 //!
 //! If the journal is in a database, only diskless and very large appends are buffered. Other
 //! requests overtake those, unless both append to the same log.
+//!
+//! With [data tables](super::Replica::enable_data_tables), appends are also buffered once more than
+//! a few kilobytes of them wait. They do not linger, but gather behind one upload at a time.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -17,10 +20,23 @@ use crate::command::write_batch::{DecodedWriteBatch, WriteBatch, put_conditions}
 use crate::command::{Append, Command, PayloadRef};
 use crate::errors::Rejection;
 use crate::objects::PayloadPointer;
-use crate::objects::location::ObjectLocation;
+use crate::objects::location::{FIRST_TABLE_OBJECT, ObjectLocation};
+use crate::state::instances::InstanceProgressTable;
 
 /// The buffered size that triggers a flush, in bytes.
 const TARGET_OBJECT_BYTES: usize = 4 << 20;
+
+/// The same with data tables. All commits of the database wait while an object's WAL is flushed.
+const TARGET_TABLE_OBJECT_BYTES: usize = 1 << 20;
+
+/// With data tables, the size up to which waiting appends stay in the entry, in bytes. That saves a
+/// round trip, but their payloads are then sent to every replica, and stored again in a segment.
+/// A full batch of a Java producer with default settings is just above it.
+const MAX_WAITING_INLINE_BYTES: usize = 12 << 10;
+
+/// With data tables, appends stay in the entry rather than wait for this many bytes of other logs.
+/// Otherwise one client's backlog would delay all others.
+const UPLOAD_BACKLOG_BYTES: usize = 8 << 20;
 
 /// After an entry with requests from several replicas, all replicas linger for the same period.
 /// They flush early by the linger time divided by this number, so that forwarded requests arrive in
@@ -58,8 +74,10 @@ pub(super) struct RequestBuffer {
     multi_replica_entry_at_ns: Option<u64>,
     /// Flushed requests that are waiting for their upload or for earlier requests.
     flushed: VecDeque<BufferedRequests>,
-    /// The number of data objects created so far.
-    object_count: u64,
+    /// The number of the next data object.
+    next_object: u64,
+    /// The table objects that no applied entry refers to yet, oldest first.
+    unreferenced: VecDeque<UnreferencedObject>,
     /// Invariant: the total original size of all buffered requests, in bytes.
     buffered_bytes: usize,
     /// Invariant: the size that the `flushed` requests will have in the journal, in bytes.
@@ -83,6 +101,15 @@ struct BufferedRequests {
     may_overtake: bool,
 }
 
+/// A table object that the database may still lose.
+#[derive(Debug)]
+struct UnreferencedObject {
+    number: u64,
+    bytes: Bytes,
+    /// Whether it may have been lost, and its repeated upload has not finished.
+    is_repeating: bool,
+}
+
 /// An append whose payload moves to a data object.
 struct ExternalAppend<'a> {
     /// The slot of its log.
@@ -103,9 +130,28 @@ impl RequestBuffer {
             flushed_at_ns: None,
             multi_replica_entry_at_ns: None,
             flushed: VecDeque::new(),
-            object_count: 0,
+            next_object: 1,
+            unreferenced: VecDeque::new(),
             buffered_bytes: 0,
             flushed_bytes: 0,
+        }
+    }
+
+    pub(super) fn enable_data_tables(&mut self) {
+        assert_eq!(self.profile, JournalProfile::Database, "a bucket has no tables");
+        self.next_object = self.next_object.max(FIRST_TABLE_OBJECT);
+    }
+
+    pub(super) fn has_data_tables(&self) -> bool {
+        self.next_object >= FIRST_TABLE_OBJECT
+    }
+
+    /// Returns the size up to which flushed requests keep their payloads in the journal, in bytes.
+    fn max_inline_bytes(&self) -> usize {
+        if self.has_data_tables() {
+            MAX_WAITING_INLINE_BYTES
+        } else {
+            self.profile.max_inline_bytes()
         }
     }
 
@@ -133,8 +179,12 @@ impl RequestBuffer {
         if self.profile.has_database() && !has_appends && !write_batch.is_diskless {
             return local.push_urgent(token, body, write_batch.len());
         }
-        let is_large = has_appends && body.len() > MAX_DATABASE_REQUEST_BYTES;
-        let may_overtake = !is_large
+        let is_large = if self.has_data_tables() && self.buffered_bytes < UPLOAD_BACKLOG_BYTES {
+            local.bypassing_bytes() + body.len() > MAX_WAITING_INLINE_BYTES
+        } else {
+            body.len() > MAX_DATABASE_REQUEST_BYTES
+        };
+        let may_overtake = !(has_appends && is_large)
             && match self.profile {
                 JournalProfile::Bucket => false,
                 JournalProfile::DatabaseAndBucket => !write_batch.is_diskless,
@@ -147,9 +197,13 @@ impl RequestBuffer {
             return local.push(token, body, write_batch.len());
         }
 
+        // An upload to a data table does not linger, so the request may as well join the next one.
+        let may_overtake = may_overtake && !self.has_data_tables();
+        let unreferenced_bytes: usize =
+            self.unreferenced.iter().map(|object| object.bytes.len()).sum();
         // Behind a stalled upload, this request would in turn hold up all of its other logs.
         let is_stalled = |oldest: &BufferedRequests| now_ns >= oldest.first_arrival_ns + STALL_NS;
-        if self.buffered_bytes >= MAX_BUFFERED_BYTES
+        if self.buffered_bytes.max(unreferenced_bytes) >= MAX_BUFFERED_BYTES
             || local.is_full()
             || may_overtake && self.flushed.front().is_some_and(is_stalled)
         {
@@ -194,11 +248,35 @@ impl RequestBuffer {
         for requests in &mut self.flushed {
             requests.pending_object.take_if(|pending| *pending == object);
         }
+        for unreferenced in &mut self.unreferenced {
+            unreferenced.is_repeating &= unreferenced.number != object;
+        }
     }
 
-    /// Returns the time at which the open requests are due to be flushed.
+    /// Forgets the objects up to the last one that an applied entry refers to.
+    pub(super) fn mark_referenced(&mut self, instances: &InstanceProgressTable) {
+        let Some(instance) = instances.get(self.instance) else { return };
+        self.unreferenced.retain(|object| object.number > instance.last_object);
+    }
+
+    /// Uploads all objects again that the database may have lost.
+    pub(super) fn repeat_uploads(&mut self, mut put: impl FnMut(ObjectLocation, Bytes)) {
+        for object in self.unreferenced.iter_mut().filter(|object| !object.is_repeating) {
+            object.is_repeating = true;
+            let location = ObjectLocation::Data { instance: self.instance, number: object.number };
+            put(location, object.bytes.clone());
+        }
+    }
+
+    pub(super) fn is_repeating_uploads(&self) -> bool {
+        self.unreferenced.iter().any(|object| object.is_repeating)
+    }
+
+    /// Returns the time at which the open requests stop lingering.
     pub(super) fn next_timeout_ns(&self) -> Option<u64> {
-        let is_waiting = !self.open.requesters.is_empty() && self.can_upload();
+        let is_waiting = !self.open.requesters.is_empty()
+            && !self.has_data_tables()
+            && self.upload_count() < MAX_UPLOADS;
         is_waiting.then(|| {
             let linger_end_ns = self.flushed_at_ns.map_or(0, |at_ns| at_ns + self.linger_ns);
             if self.open.body.len() > self.profile.max_inline_bytes() {
@@ -239,9 +317,20 @@ impl RequestBuffer {
         if now_ns + forward_margin_ns < flush_at_ns { 0 } else { flush_at_ns + forward_margin_ns }
     }
 
-    fn can_upload(&self) -> bool {
+    fn upload_count(&self) -> usize {
         self.flushed.iter().filter(|requests| requests.pending_object.is_some()).count()
-            < MAX_UPLOADS
+    }
+
+    fn is_flush_due(&self, now_ns: u64, local: &LocalRequestQueue) -> bool {
+        let open_bytes = self.open.body.len();
+        if !self.has_data_tables() {
+            return open_bytes >= TARGET_OBJECT_BYTES
+                || self.next_timeout_ns().is_some_and(|at_ns| at_ns <= now_ns);
+        }
+        // Until the next commit group is sealed, small requests lose nothing by gathering.
+        let is_ready = open_bytes > MAX_WAITING_INLINE_BYTES || !local.has_sealed_group();
+        open_bytes >= TARGET_TABLE_OBJECT_BYTES
+            || open_bytes > 0 && is_ready && self.upload_count() == 0
     }
 
     /// Flushes the open requests if they are due, and passes requests whose uploads have finished
@@ -253,14 +342,13 @@ impl RequestBuffer {
         slot_of: impl Fn(&str) -> u32,
         mut put: impl FnMut(ObjectLocation, Bytes),
     ) {
-        let is_full = self.open.body.len() >= TARGET_OBJECT_BYTES;
         let follower = self.follower.take();
         let is_awaited =
             follower.as_ref().is_some_and(|follower| !follower.logs.is_disjoint(&self.open.logs));
-        if is_full || is_awaited || self.next_timeout_ns().is_some_and(|at_ns| at_ns <= now_ns) {
+        if is_awaited || self.is_flush_due(now_ns, local) {
             self.flushed_at_ns = Some(now_ns);
             let mut requests = std::mem::take(&mut self.open);
-            if requests.original_bytes > self.profile.max_inline_bytes() {
+            if requests.original_bytes > self.max_inline_bytes() {
                 self.upload_payloads(&mut requests, slot_of, &mut put);
             }
             self.flushed_bytes += requests.body.len();
@@ -328,8 +416,9 @@ impl RequestBuffer {
 
         external
             .sort_by_key(|external| (external.slot, external.append.log, external.command_index));
-        let number = self.object_count + 1;
-        let mut object = Vec::with_capacity(body.len());
+        let number = self.next_object;
+        let size_bytes = external.iter().map(|external| external.append.payload.len()).sum();
+        let mut object = Vec::with_capacity(size_bytes);
         let mut pointers = vec![None; commands.len()];
         for ExternalAppend { command_index, append, .. } in &external {
             let pointer =
@@ -351,10 +440,15 @@ impl RequestBuffer {
             }
         }
 
-        self.object_count = number;
+        let bytes = Bytes::from(object);
+        if self.has_data_tables() {
+            let bytes = bytes.clone();
+            self.unreferenced.push_back(UnreferencedObject { number, bytes, is_repeating: false });
+        }
+        self.next_object += 1;
         requests.pending_object = Some(number);
         let location = ObjectLocation::Data { instance: self.instance, number };
-        put(location, object.into());
+        put(location, bytes);
     }
 }
 

@@ -24,8 +24,8 @@ use super::{JournalProfile, Replica};
 use crate::command::RegisterVersion;
 use crate::errors::ReadError;
 use crate::lock::lock;
-use crate::objects::location::ObjectLocation;
-use crate::objects::{BlockingObjectStore, SegmentObjectDirectory};
+use crate::objects::location::{FIRST_TABLE_OBJECT, ObjectLocation};
+use crate::objects::{BlockingObjectStore, SegmentObjectDirectory, confirm_created};
 use crate::offset::Position;
 use crate::sorted::file::{NamedRow, Rows, SortedSegment};
 use crate::sorted::inference::infer_dead_rows;
@@ -38,9 +38,6 @@ const KEPT_SNAPSHOTS: usize = 2;
 
 /// The number of segments above which merging takes priority over packing.
 const MERGE_PRIORITY_THRESHOLD: usize = 2 * MERGE_FAN_IN;
-
-/// The segment list is long once it has this fraction of its limit.
-const LONG_LIST_DIVISOR: usize = 8;
 
 /// A merge moves inline payloads to data objects if it copies at least this many full segments.
 /// Smaller objects would make later reads slow.
@@ -80,8 +77,8 @@ pub(super) struct RewriteInstance {
 }
 
 impl RewriteInstance {
-    fn new(id: u64) -> Arc<Self> {
-        Arc::new(Self { id, next_object: 1.into(), next_commit_group: 1.into() })
+    fn new(id: u64, first_object: u64) -> Arc<Self> {
+        Arc::new(Self { id, next_object: first_object.into(), next_commit_group: 1.into() })
     }
 }
 
@@ -257,15 +254,16 @@ impl SegmentRewriteJob {
     fn select_segments(&self) -> Option<Range<usize>> {
         let segments = &self.list.segments[..self.rewritable_count()];
         let unreadable = lock(&self.unreadable);
-        let to_candidate = |ListedSegment { sorted, .. }: &ListedSegment| MergeCandidate {
-            size_bytes: sorted.size_bytes(),
-            copied_bytes: copied_bytes(sorted),
-            is_readable: !unreadable.contains(&segment_key(sorted)),
-        };
+        let to_candidate =
+            |ListedSegment { sorted, data_objects, .. }: &ListedSegment| MergeCandidate {
+                object_count: data_objects.iter().map(DataObjectRange::count).sum(),
+                size_bytes: sorted.size_bytes(),
+                copied_bytes: copied_bytes(sorted),
+                is_readable: !unreadable.contains(&segment_key(sorted)),
+            };
         let candidates: Vec<_> = segments.iter().map(to_candidate).collect();
-        let is_long = self.list_size.bytes > self.list_size.limit_bytes / LONG_LIST_DIVISOR;
         let may_merge = self.list.segments.len() > self.profile.unmerged_segments();
-        let merge = select_merge(&candidates, is_long).filter(|_| may_merge);
+        let merge = select_merge(&candidates, self.list_size.is_long()).filter(|_| may_merge);
 
         // Packing adds data objects to the list, so a full or long list is merged first.
         if self.list_size.is_full() || merge.is_some() && segments.len() > MERGE_PRIORITY_THRESHOLD
@@ -424,17 +422,21 @@ impl SegmentRewriteJob {
         relocation: Relocation<'_>,
         purpose: Purpose,
     ) -> Result<BuiltSegment, ReadError> {
+        let sources = &self.list.segments[range.clone()];
         let built = SegmentBuilder::new(SegmentScan::new(self, range)?, relocation).upload()?;
         if self.profile == JournalProfile::Database {
             // A failover may have lost a new object. A later one would also lose the segment, which
             // is noticed before its sources are deleted.
             let instance = self.instances[purpose as usize].id;
-            let created = built.referenced_objects.iter().filter(|id| id.instance == instance);
+            let listed = sources.iter().flat_map(|source| &source.data_objects);
+            let last_listed =
+                listed.filter(|range| range.instance == instance).map(|range| range.last).max();
+            let created = built
+                .referenced_objects
+                .iter()
+                .filter(|id| id.instance == instance && Some(id.number) > last_listed);
             let created: Vec<_> = created.map(|id| id.location()).collect();
-            self.object_store.sizes(&created).map_err(|error| ReadError::Io {
-                file: "a new data object".into(),
-                error: std::io::Error::other(error), // No listed object is corrupt.
-            })?;
+            confirm_created(&*self.object_store, &created)?;
         }
         Ok(built)
     }
@@ -486,14 +488,14 @@ impl Replica {
     /// journaled.
     pub fn next_rewrite(&mut self) -> Option<SegmentRewriteJob> {
         let segments = self.applied.segment_tracker().filter(|_| self.pending_rewrite.is_none())?;
-        let rng = &mut self.latency.rng;
-        let seed = rng.next();
-        let instances = self
-            .rewrite_instances
-            .get_or_insert_with(|| std::array::from_fn(|_| RewriteInstance::new(rng.next())));
+        let seed = self.latency.rng.next();
+        let first_object = if self.has_data_tables() { FIRST_TABLE_OBJECT } else { 1 };
+        let mut new_instance = || RewriteInstance::new(self.latency.rng.next(), first_object);
+        let instances =
+            self.rewrite_instances.get_or_insert_with(|| std::array::from_fn(|_| new_instance()));
         for instance in &mut *instances {
             if self.applied.is_commit_group_settled(instance.id, FINAL_COMMIT_GROUP) {
-                *instance = RewriteInstance::new(rng.next());
+                *instance = new_instance();
             }
         }
         let instances = instances.clone();
@@ -528,9 +530,10 @@ impl Replica {
         })
     }
 
-    /// Returns whether the result of a rewrite is being journaled.
+    /// Returns whether the result of a rewrite is being journaled, or a new epoch that would void
+    /// the next result.
     pub fn is_rewriting(&self) -> bool {
-        self.pending_rewrite.is_some()
+        self.pending_rewrite.is_some() || self.pool.has_segment_list_update()
     }
 
     /// Submits the result of a rewrite. It takes effect once it is in the journal.
@@ -545,6 +548,10 @@ impl Replica {
     /// Proposes the segment list update of a pending rewrite, and retries whenever the list
     /// changes.
     pub(super) fn advance_rewrite(&mut self) {
+        // The objects of a terminated instance are about to be deleted.
+        self.pending_rewrite.take_if(|pending| {
+            self.applied.is_commit_group_settled(pending.rewritten.instance.id, FINAL_COMMIT_GROUP)
+        });
         let version = self.segment_list_version();
         let Some(rewrite) =
             self.pending_rewrite.as_ref().filter(|pending| pending.version != version)
@@ -556,10 +563,7 @@ impl Replica {
         let instance = &rewrite.rewritten.instance;
         let number = instance.next_commit_group.fetch_add(1, Ordering::Relaxed);
         let id = CommitGroupId { instance: instance.id, number };
-        // If the id is already settled, peers have terminated this job's instance and will delete
-        // its objects.
-        let is_terminated = self.applied.is_commit_group_settled(id.instance, id.number);
-        if let Some(list) = list.filter(|_| !is_terminated)
+        if let Some(list) = list
             && self.propose_segment_list_with_id(&list, id)
             && let Some(rewrite) = &mut self.pending_rewrite
         {

@@ -166,7 +166,7 @@ impl Replica {
                 PutResponse::AlreadyExists => {
                     self.wait_for_peer_upload(now_ns, sorted.trailer.generation + 1);
                 }
-                PutResponse::Unknown => {}
+                PutResponse::MissingObject | PutResponse::Unknown => {}
             }
         }
     }

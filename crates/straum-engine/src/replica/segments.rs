@@ -17,6 +17,7 @@ use bytes::{Bytes, BytesMut};
 use crate::bytes::{ByteReader, put_varint};
 use crate::command::{Command, MAX_VALUE_BYTES, RegisterVersion};
 use crate::identity::JournalId;
+use crate::objects::location::FIRST_TABLE_OBJECT;
 use crate::objects::{BlockingObjectStore, DataObjectId, ObjectColdStorage};
 use crate::offset::Position;
 use crate::predecessor::JournalEnd;
@@ -39,6 +40,9 @@ pub(super) const FREEZE_REQUEST: Command<'_> =
 /// segments that commands other than appends go on creating.
 pub const MAX_SEGMENT_LIST_BYTES: usize = MAX_VALUE_BYTES / 8 * 7;
 
+/// The segment list is long once it has this fraction of its limit.
+const LONG_LIST_DIVISOR: usize = 8;
+
 /// How much of its limit the segment list takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentListSize {
@@ -49,6 +53,11 @@ pub struct SegmentListSize {
 }
 
 impl SegmentListSize {
+    /// Returns whether the list is worth shortening by merges of large segments.
+    pub(super) fn is_long(self) -> bool {
+        self.bytes > self.limit_bytes / LONG_LIST_DIVISOR
+    }
+
     /// Returns whether appends are rejected until merges or deletions have shortened the list.
     pub fn is_full(self) -> bool {
         self.bytes >= self.limit_bytes
@@ -73,6 +82,10 @@ const SMALL_SNAPSHOT_BYTES: u64 = 256 << 10;
 /// of the retained entries.
 const MAX_FREEZE_DELAY: u64 = 16;
 
+/// Payloads in data objects are worth a segment at this many times the size of a full segment, or
+/// of the snapshot if that is larger. Their space is freed only once they are in an old segment.
+const EXTERNAL_BYTES_FACTOR: u64 = 8;
+
 /// An amount of commands, in bytes or in segments.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct CommandVolume {
@@ -85,6 +98,8 @@ pub(crate) struct CommandVolume {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct EntrySummary {
     pub(crate) bytes: CommandVolume,
+    /// The size of the payloads in data objects that the entry refers to.
+    pub(crate) external_bytes: u64,
     /// Whether the entry has more than the maintenance that an idle journal needs.
     pub(crate) has_changes: bool,
     pub(crate) requests_freeze: bool,
@@ -92,10 +107,13 @@ pub(crate) struct EntrySummary {
 
 /// An inclusive range of data objects of one instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct DataObjectRange {
-    pub(crate) instance: u64,
-    pub(crate) first: u64,
-    pub(crate) last: u64,
+pub struct DataObjectRange {
+    /// The instance that has created the objects.
+    pub instance: u64,
+    /// The number of the first object.
+    pub first: u64,
+    /// The number of the last object, at least `first`.
+    pub last: u64,
 }
 
 impl DataObjectRange {
@@ -103,6 +121,13 @@ impl DataObjectRange {
     pub(crate) fn unsorted_of(instance: &ReplicaInstance) -> Option<Self> {
         let ReplicaInstance { id, first_object, last_object, .. } = *instance;
         (first_object > 0).then_some(Self { instance: id, first: first_object, last: last_object })
+    }
+
+    /// Returns the number of objects. If the instance began to use data tables within the range,
+    /// its few earlier objects are not counted.
+    pub(super) fn count(&self) -> u64 {
+        let lowest = if self.last >= FIRST_TABLE_OBJECT { FIRST_TABLE_OBJECT } else { 0 };
+        self.last.saturating_sub(self.first.max(lowest)) + 1
     }
 
     pub(crate) fn contains(&self, instance: u64, number: u64) -> bool {
@@ -248,6 +273,8 @@ pub(crate) struct SegmentTracker {
     first_time_ms: u64,
     /// The size of the commands since `first_position`, in bytes.
     open_bytes: CommandVolume,
+    /// The size of the payloads in data objects that these commands refer to.
+    external_bytes: u64,
     /// The time of the first entry since `first_position` that [has
     /// changes](EntrySummary::has_changes), in milliseconds since the Unix epoch.
     first_change_ms: Option<u64>,
@@ -272,6 +299,7 @@ impl SegmentTracker {
             previous_checksum: 0,
             first_time_ms: 0,
             open_bytes: CommandVolume::default(),
+            external_bytes: 0,
             first_change_ms: None,
             state_bytes: 0,
         }
@@ -299,7 +327,7 @@ impl SegmentTracker {
         state: &mut State,
         identity: &JournalId,
         end: JournalEnd,
-        EntrySummary { bytes, has_changes, requests_freeze }: EntrySummary,
+        EntrySummary { bytes, external_bytes, has_changes, requests_freeze }: EntrySummary,
     ) -> Result<Option<ObjectColdStorage>, ()> {
         if has_changes {
             self.first_change_ms.get_or_insert(state.time_ms);
@@ -307,6 +335,7 @@ impl SegmentTracker {
         if self.open_bytes.all == 0 {
             self.first_time_ms = state.time_ms;
         }
+        self.external_bytes += external_bytes;
         self.open_bytes.without_payloads += bytes.without_payloads;
         self.open_bytes.all += bytes.all + mem::take(&mut state.marker_bytes);
 
@@ -355,6 +384,12 @@ impl SegmentTracker {
         self.frozen.is_none() && self.first_change_ms.is_some_and(|time_ms| time_ms <= cutoff_ms)
     }
 
+    /// Returns whether so many payloads in data objects await a freeze that it should happen now.
+    pub(super) fn has_external_backlog(&self) -> bool {
+        let segment_bytes = self.limits.bytes.max(self.state_bytes);
+        self.frozen.is_none() && self.external_bytes / EXTERNAL_BYTES_FACTOR >= segment_bytes
+    }
+
     /// Dates the first change no later than `now_ms`, so that a writer whose clock is ahead delays
     /// no freeze.
     pub(super) fn limit_change_time(&mut self, now_ms: u64) {
@@ -388,6 +423,7 @@ impl SegmentTracker {
         let command_bytes = mem::take(&mut self.open_bytes);
         self.frozen = Some(FrozenSegment { segment, bytes, command_bytes });
         self.first_position = sorted.trailer.end_position;
+        self.external_bytes = 0;
         self.first_change_ms = None;
         self.previous_checksum = sorted.trailer.last_checksum;
         self.state_bytes = sorted.trailer.index_pos.saturating_sub(sorted.trailer.state_pos);

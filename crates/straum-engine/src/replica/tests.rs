@@ -4,4 +4,5 @@
 mod catch_up;
 mod message_loss;
 mod pacing;
+mod petabyte;
 mod simulation;

@@ -61,7 +61,7 @@ impl UploadTracker {
         now_ns: u64,
         latency: &mut StoreLatency,
     ) -> bool {
-        if response != PutResponse::Unknown {
+        if matches!(response, PutResponse::Created | PutResponse::AlreadyExists) {
             return self.in_flight.remove(&location).is_some();
         }
         if let Some(upload) = self.in_flight.get_mut(&location) {

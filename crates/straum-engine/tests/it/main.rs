@@ -7,6 +7,7 @@ mod common;
 mod compaction;
 mod corruption;
 mod crashes;
+mod data_tables;
 mod disk_space;
 mod format;
 mod full_disk;

@@ -11,7 +11,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use simulation::{FaultRates, Simulation};
 use store::InjectedBug;
-use straum_engine::replica::{ObjectLocation, ReplicaFailure};
+use straum_engine::replica::{JournalProfile, ObjectLocation, ReplicaFailure};
 use straum_engine::{Append, Command, WriteBatch};
 use straum_test_scale::{scaled, scaled_up};
 
@@ -25,8 +25,8 @@ fn seeds_to_run(count: u32) -> std::ops::Range<u64> {
     }
 }
 
-fn run_simulation(seed: u64, bug: Option<InjectedBug>) -> Simulation {
-    let mut sim = Simulation::new(seed, FaultRates { bug, ..FaultRates::all() });
+fn run_simulation(seed: u64, profile: JournalProfile, bug: Option<InjectedBug>) -> Simulation {
+    let mut sim = Simulation::new(seed, FaultRates { profile, bug, ..FaultRates::all() });
     sim.run_for_ms(200_000);
     sim.heal_and_settle();
     sim
@@ -45,7 +45,7 @@ fn acknowledged_writes_survive_faults_and_replicas_agree() {
     let mut rejections = [0; 3];
     for seed in seeds_to_run(scaled_up(10)) {
         println!("seed {seed}");
-        let sim = run_simulation(seed, None);
+        let sim = run_simulation(seed, JournalProfile::Bucket, None);
         sim.check_final_state().unwrap_or_else(|error| panic!("STRAUM_SEED={seed}: {error}"));
         segments += sim.segment_count();
         ring_wraps += sim.ring_wrap_count();
@@ -69,6 +69,18 @@ fn acknowledged_writes_survive_faults_and_replicas_agree() {
     let counts = [segments, removed, packed, passes, wasted_passes, committed, aborted];
     let counts = [&counts[..], &rejections].concat();
     assert!(ring_wraps > 0 && !counts.contains(&0), "the seeds did not cover every case");
+}
+
+/// Each log has payloads in entries and in data tables, and failovers keep losing uploads.
+#[test]
+#[ignore = "slow"]
+fn acknowledged_writes_survive_faults_with_data_tables() {
+    for seed in seeds_to_run(scaled_up(4)) {
+        println!("seed {seed}");
+        let sim = run_simulation(seed, JournalProfile::Database, None);
+        sim.check_final_state().unwrap_or_else(|error| panic!("STRAUM_SEED={seed}: {error}"));
+        assert!(sim.store.contents().rejected_entries > 0, "no upload was lost");
+    }
 }
 
 #[test]
@@ -143,10 +155,15 @@ fn injected_bugs_are_detected() {
         InjectedBug::DeletesLiveObjects,
         InjectedBug::ReadsStale,
         InjectedBug::ReusesInstanceId,
+        InjectedBug::IgnoresMissingObjects,
     ] {
+        let profile = match bug {
+            InjectedBug::IgnoresMissingObjects => JournalProfile::Database,
+            _ => JournalProfile::Bucket,
+        };
         let is_detected = |seed: &u64| {
             let result = catch_unwind(AssertUnwindSafe(|| {
-                run_simulation(*seed, Some(bug)).check_final_state()
+                run_simulation(*seed, profile, Some(bug)).check_final_state()
             }));
             !matches!(result, Ok(Ok(())))
         };
@@ -158,8 +175,8 @@ fn injected_bugs_are_detected() {
 }
 
 /// Pauses a replica after it has uploaded a large payload but before the payload is in the journal.
-fn pause_between_upload_and_entry(duration_ms: u64) -> Simulation {
-    let mut sim = Simulation::new(1, FaultRates::none());
+fn pause_between_upload_and_entry(profile: JournalProfile, duration_ms: u64) -> Simulation {
+    let mut sim = Simulation::new(1, FaultRates { profile, ..FaultRates::none() });
     sim.run_for_ms(1_000);
     sim.append(0, "a", 100_000);
     while sim.data_object_count() == 0 {
@@ -171,7 +188,7 @@ fn pause_between_upload_and_entry(duration_ms: u64) -> Simulation {
 
 #[test]
 fn pause_after_upload_causes_no_offset_gap_or_overlap() {
-    let mut sim = pause_between_upload_and_entry(10_000);
+    let mut sim = pause_between_upload_and_entry(JournalProfile::Bucket, 10_000);
     sim.append(1, "a", 100_000);
     sim.run_for_ms(5_000);
     assert_eq!((sim.acknowledged_offset(1), sim.acknowledged_offset(2)), (None, Some(0)));
@@ -185,20 +202,22 @@ fn pause_after_upload_causes_no_offset_gap_or_overlap() {
 
 #[test]
 fn paused_replica_fails_without_ack_after_its_object_is_collected() {
-    let mut sim = pause_between_upload_and_entry(400_000);
-    for _ in 0..3 {
-        sim.run_for_ms(100_000);
-        sim.run_maintenance(1);
-    }
-    assert_eq!(sim.data_object_count(), 0);
-    sim.run_for_ms(200_000);
-    assert_eq!(sim.failures, [ReplicaFailure::DeclaredDead]);
-    assert_eq!(sim.acknowledged_offset(1), None);
-    sim.append(0, "a", 100_000);
-    sim.run_for_ms(1_000);
-    assert_eq!(sim.acknowledged_offset(2), Some(0), "the replica has restarted");
-    for node in 0..3 {
-        assert_eq!(sim.message_numbers(node, "a"), [2]);
+    for profile in [JournalProfile::Bucket, JournalProfile::Database] {
+        let mut sim = pause_between_upload_and_entry(profile, 400_000);
+        for _ in 0..3 {
+            sim.run_for_ms(100_000);
+            sim.run_maintenance(1);
+        }
+        assert_eq!(sim.data_object_count(), 0);
+        sim.run_for_ms(200_000);
+        assert_eq!(sim.failures, [ReplicaFailure::DeclaredDead]);
+        assert_eq!(sim.acknowledged_offset(1), None);
+        sim.append(0, "a", 100_000);
+        sim.run_for_ms(1_000);
+        assert_eq!(sim.acknowledged_offset(2), Some(0), "the replica has restarted");
+        for node in 0..3 {
+            assert_eq!(sim.message_numbers(node, "a"), [2]);
+        }
     }
 }
 

@@ -109,7 +109,7 @@ impl Node {
     /// Requests a freeze if one is due at `time_ms`, and returns whether it was.
     fn freeze_if_due(&mut self, time_ms: u64) -> bool {
         self.set_time(time_ms);
-        let Some(request) = self.replica.freeze_request(self.now_ns, MAX_AGE_MS) else {
+        let Some(request) = self.replica.freeze_request(self.now_ns, Some(MAX_AGE_MS)) else {
             return false;
         };
         self.replica.propose(self.now_ns, 0, &request).unwrap();

@@ -75,17 +75,20 @@ pub(super) enum Lane {
     Append(usize),
     ReadJournal,
     Maintenance,
+    /// Uploads a table object of this size, in bytes.
+    Upload(usize),
     WriteObject,
     ReadObject,
 }
 
 impl Lane {
-    fn connections(self) -> Range<usize> {
+    pub(super) fn connections(self) -> Range<usize> {
         match self {
             Self::Append(_) => 0..1,
             Self::ReadJournal => 1..2,
             Self::Maintenance => 2..3,
-            Self::WriteObject => 3..5,
+            Self::Upload(_) => 3..4,
+            Self::WriteObject => 4..5,
             Self::ReadObject => 5..CONNECTIONS,
         }
     }
@@ -96,6 +99,7 @@ impl Lane {
             Self::Append(_) => "Append",
             Self::ReadJournal => "ReadJournal",
             Self::Maintenance => "Maintenance",
+            Self::Upload(_) => "Upload",
             Self::WriteObject => "WriteObject",
             Self::ReadObject => "ReadObject",
         }
@@ -104,7 +108,7 @@ impl Lane {
     fn timeout(self) -> Duration {
         Duration::from_secs(match self {
             // One more second for each MiB.
-            Self::Append(size_bytes) => 3 + (size_bytes >> 20) as u64,
+            Self::Append(size_bytes) | Self::Upload(size_bytes) => 3 + (size_bytes >> 20) as u64,
             Self::ReadJournal => 3,
             Self::Maintenance | Self::WriteObject | Self::ReadObject => 10,
         })
@@ -552,7 +556,7 @@ impl Database {
     }
 
     /// Makes each open connection reconnect before its next statement.
-    fn retire_connections(&self) {
+    pub(super) fn retire_connections(&self) {
         self.generation.fetch_add(1, Ordering::Relaxed);
     }
 

@@ -10,13 +10,17 @@ use futures_util::future::BoxFuture;
 use object_store::Result;
 use straum_engine::Position;
 use straum_engine::admin::StoredEntry;
-use straum_engine::replica::{JournalEnd, ObjectLocation, PutResponse, entry_checksum};
+use straum_engine::replica::{
+    JournalEnd, ObjectLocation, PutResponse, entry_checksum, referenced_table_objects,
+    stated_entry_checksum,
+};
 use tokio::sync::{oneshot, watch};
 use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 
 use super::connection::{Database, Lane, PostgresError, Values, only_row};
+use super::data_tables::id_columns;
 use super::schema::ClusterRow;
 use super::to_bigint;
 use crate::journal_store::{EntryLookup, JournalStore};
@@ -129,14 +133,35 @@ impl PostgresJournal {
         }
     }
 
-    async fn insert(&self, end: JournalEnd, entry: &[u8]) -> Result<bool, PostgresError> {
-        let checksum = entry_checksum(entry, end.position).unwrap_or_default();
+    async fn insert(&self, end: JournalEnd, entry: &[u8]) -> Result<PutResponse, PostgresError> {
+        let checksum = stated_entry_checksum(entry).unwrap_or_default();
         let numbers = [self.epoch, to_bigint(end.position), end.checksum.into(), checksum.into()];
         let mut values: Vec<_> = numbers.iter().map(|number| (number as _, Type::INT8)).collect();
         values.push((&entry as _, Type::BYTEA));
-        let statement = "SELECT straum.append($1, $2, $3, $4, $5)";
-        let rows = self.database.query(Lane::Append(entry.len()), statement, &values).await?;
-        Ok(only_row(rows)?.try_get(0)?)
+
+        let objects = referenced_table_objects(entry, end.position).unwrap_or_default();
+        let (instances, object_numbers) = id_columns(objects.iter().copied());
+        let statement = if objects.is_empty() {
+            "SELECT straum.append($1, $2, $3, $4, $5)"
+        } else {
+            values.push((&instances as _, Type::INT8_ARRAY));
+            values.push((&object_numbers as _, Type::INT8_ARRAY));
+            "SELECT straum.append($1, $2, $3, $4, $5, $6, $7)"
+        };
+        let result = self.database.query(Lane::Append(entry.len()), statement, &values).await;
+        let is_created = match result {
+            // A failover has lost the data tables along with the objects.
+            Err(error) if !objects.is_empty() && error.has_code(&SqlState::UNDEFINED_FUNCTION) => {
+                None
+            }
+            result => only_row(result?)?.try_get(0)?,
+        };
+        Ok(match is_created {
+            Some(true) => PutResponse::Created,
+            // If the position is not taken, the read that follows tells why the append failed.
+            Some(false) => PutResponse::AlreadyExists,
+            None => PutResponse::MissingObject,
+        })
     }
 
     fn pending_reads(&self) -> std::sync::MutexGuard<'_, Vec<PendingRead>> {
@@ -277,10 +302,15 @@ impl JournalStore for PostgresJournal {
                 return PutResponse::Unknown; // The caller already knows the outcome.
             }
             match self.insert(end, &entry).await {
-                Ok(is_created) => {
+                Ok(PutResponse::MissingObject) => {
+                    tracing::info!("PostgreSQL lacks unacknowledged records; writing them again");
+                    // Uploads have no barrier, so they would stay on a deposed primary.
+                    self.database.retire_connections();
+                    PutResponse::MissingObject
+                }
+                Ok(response) => {
                     *decided_end = end.position + 1;
-                    // If the position is not taken, the read that follows tells why it failed.
-                    if is_created { PutResponse::Created } else { PutResponse::AlreadyExists }
+                    response
                 }
                 Err(error) => {
                     tracing::warn!(

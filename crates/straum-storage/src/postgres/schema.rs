@@ -9,6 +9,9 @@ use super::connection::{Database, Lane, PostgresError, only_row};
 /// The version of `schema.sql`.
 const SCHEMA_VERSION: i32 = 1;
 
+/// The version after `data_tables.sql`. It keeps 0.2.0 from taking their objects for lost.
+const DATA_TABLES_VERSION: i32 = 2;
+
 /// The contents of the `cluster` table.
 #[derive(Debug)]
 pub(crate) struct ClusterRow {
@@ -50,8 +53,10 @@ impl Database {
         let rows = self.query_any_host(Lane::Maintenance, statement, &[]).await?;
         match rows.first().map(|row| row.try_get(0)).transpose()? {
             None => return Ok(None),
-            Some(SCHEMA_VERSION) => {}
-            Some(version) => return Err(PostgresError::SchemaVersion(version, SCHEMA_VERSION)),
+            Some(SCHEMA_VERSION | DATA_TABLES_VERSION) => {}
+            Some(version) => {
+                return Err(PostgresError::SchemaVersion(version, DATA_TABLES_VERSION));
+            }
         }
 
         let statement = "
@@ -82,6 +87,27 @@ impl Database {
         let has_lost_race = duplicates.iter().any(|code| error.has_code(code))
             && self.find_schema().await? == SchemaState::WithTables;
         if has_lost_race { Ok(()) } else { Err(error) }
+    }
+
+    pub(super) async fn has_data_tables(&self) -> Result<bool, PostgresError> {
+        let statement = "SELECT schema_version FROM straum.barrier(), straum.cluster";
+        let row = only_row(self.query_with_retries(Lane::Maintenance, statement, &[]).await?)?;
+        Ok(row.try_get::<_, i32>(0)? >= DATA_TABLES_VERSION)
+    }
+
+    /// Creates the data tables, unless they exist or another process is faster. Brokers of 0.2.0
+    /// cannot start afterwards.
+    ///
+    /// # Errors
+    /// Fails if a statement fails.
+    pub async fn create_data_tables(&self) -> Result<(), PostgresError> {
+        if self.has_data_tables().await? {
+            return Ok(());
+        }
+        match self.run_script(include_str!("data_tables.sql")).await {
+            Err(error) if !self.has_data_tables().await? => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Creates the cluster, unless another process is faster. Returns the cluster that exists.

@@ -115,6 +115,11 @@ fn check_storage(
         }
     }?;
 
+    let advice = runtime.block_on(database.read_tuning_advice());
+    for setting in advice.map_err(|error| unusable(error.into()))? {
+        writeln!(out, "! for more than a few MB/s, set on all servers {setting}")?;
+    }
+
     let mut has_primary = false;
     for (host, role) in runtime.block_on(database.probe_hosts()) {
         match role {

@@ -34,6 +34,7 @@ pub(crate) struct FaultyStore {
     pub(crate) hangs_on_get: AtomicBool,
     pub(crate) hanging_gets: Arc<()>,
     pub(crate) gets: AtomicU64,
+    pub(crate) listed_keys: Arc<AtomicU64>,
     pub(crate) largest_get_bytes: AtomicU64,
     /// Whether every put succeeds without storing anything.
     pub(crate) loses_puts: AtomicBool,
@@ -116,8 +117,18 @@ impl ObjectStore for FaultyStore {
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
+        self.list_with_offset(prefix, &Path::default())
+    }
+
+    fn list_with_offset(
+        &self,
+        prefix: Option<&Path>,
+        offset: &Path,
+    ) -> BoxStream<'static, Result<ObjectMeta>> {
         let clock_lag = self.clock_lag;
-        let objects = self.inner.list(prefix).map_ok(move |mut meta| {
+        let listed_keys = Arc::clone(&self.listed_keys);
+        let objects = self.inner.list_with_offset(prefix, offset).map_ok(move |mut meta| {
+            listed_keys.fetch_add(1, Ordering::Relaxed);
             meta.last_modified -= clock_lag;
             meta
         });

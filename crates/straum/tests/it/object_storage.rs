@@ -13,7 +13,8 @@ use object_store::path::Path;
 use straum_broker::metrics::Metrics;
 use straum_engine::JournalId;
 use straum_engine::replica::{
-    BlockingObjectStore, JournalEnd, ObjectLocation, PutResponse, encode_empty_entry,
+    BlockingObjectStore, DataObjectRange, JournalEnd, LiveDataObjects, ObjectLocation, ObjectSet,
+    PutResponse, encode_empty_entry,
 };
 use straum_storage::Store;
 use straum_storage::cluster_storage::ClusterStorage;
@@ -81,7 +82,7 @@ fn cache_does_not_keep_the_buffer_in_which_an_object_arrived() {
     let buffer = Bytes::from(vec![0; 400_000]);
     let (store, _) = store_with_objects(&runtime, &[buffer.slice(..20)]);
     store.read(&[(data_object(0), 0..20)], &mut |_| ()).unwrap();
-    runtime.block_on(store.delete(vec![data_object(0)]));
+    runtime.block_on(store.delete(ObjectSet::from_iter([data_object(0)]))).unwrap();
     assert!(buffer.is_unique());
 }
 
@@ -205,13 +206,28 @@ fn object_age_uses_store_clock_not_local_clock() {
     let location = ObjectLocation::Data { instance: 1, number: 1 };
     runtime.block_on(async {
         assert_eq!(store.put(location, vec![7].into()).await, PutResponse::Created);
-        assert_eq!(store.list_older_than(HOUR, |_| false).await.unwrap(), []);
-        assert_eq!(store.list_older_than(Duration::ZERO, |_| false).await.unwrap(), [location]);
-        assert_eq!(
-            store.list_older_than(Duration::ZERO, |listed| listed == location).await.unwrap(),
-            []
-        );
+        let list = async |age| store.list_older_than(age, &LiveDataObjects::default()).await;
+        assert_eq!(list(HOUR).await.unwrap(), ObjectSet::default());
+        assert_eq!(list(Duration::ZERO).await.unwrap(), ObjectSet::from_iter([location]));
     });
+}
+
+#[test]
+fn collector_jumps_over_live_objects_and_finds_all_others() {
+    let runtime = Runtime::new().unwrap();
+    let inner = Arc::new(FaultyStore::default());
+    let store =
+        Store::new(Arc::clone(&inner) as _, Path::default(), None, runtime.handle().clone());
+    let range = |first, last| DataObjectRange { instance: 1, first, last };
+    let live = LiveDataObjects::from_iter([range(3, 5_000), range(5_002, 9_990)]);
+    runtime.block_on(async {
+        for number in 1..=10_000 {
+            store.put(ObjectLocation::Data { instance: 1, number }, vec![7].into()).await;
+        }
+        let old = store.list_older_than(Duration::ZERO, &live).await.unwrap();
+        assert_eq!(old.data, [range(1, 2), range(5_001, 5_001), range(9_991, 10_000)]);
+    });
+    assert!(inner.listed_keys.load(Ordering::Relaxed) < 2_500);
 }
 
 /// Alerts depend on this metric, because the broker stays up and keeps serving reads.

@@ -3,6 +3,7 @@
 //! `STRAUM_LONG_FAULTS=1`, an outage lasts a minute and `pg_dump` runs for ten.
 
 mod broker;
+mod data_tables;
 mod deployment;
 mod outages;
 mod proxy;

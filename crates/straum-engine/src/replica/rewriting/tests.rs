@@ -37,7 +37,7 @@ struct Fixture {
 
 impl Fixture {
     fn new(profile: JournalProfile) -> Self {
-        let instances = [MERGER, PACKER, RECLAIMER].map(RewriteInstance::new);
+        let instances = [MERGER, PACKER, RECLAIMER].map(|id| RewriteInstance::new(id, 1));
         Self { profile, store: Arc::default(), state: State::default(), object_count: 0, instances }
     }
 
@@ -102,7 +102,7 @@ impl Fixture {
             instances: self.instances.clone(),
             seed: u64::from(listed.sorted.trailer.generation) << 32,
             starts: logs.map(|(slot, _, log)| ((slot, log.id), LogStart::of(log))).collect(),
-            segments: vec![Arc::new(listed.sorted); 1 + KEPT_SNAPSHOTS],
+            segments: [listed.sorted; 1 + KEPT_SNAPSHOTS].map(Arc::new).into(),
             corruption: RefCell::default(),
             unreadable: Arc::default(),
         }

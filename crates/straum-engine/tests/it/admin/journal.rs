@@ -546,10 +546,9 @@ impl Journal {
 
     pub(super) fn collect_garbage(&mut self) {
         let Backend::Cluster(cluster) = &mut self.backend else { unreachable!() };
-        let objects: Vec<_> =
-            cluster.bucket.list().into_iter().map(|(location, _)| location).collect();
+        let objects = cluster.bucket.list().into_iter().map(|(location, _)| location).collect();
         for _ in 0..3 {
-            for garbage in cluster.replica.find_garbage(cluster.now_ns, &objects) {
+            for garbage in cluster.replica.find_garbage(cluster.now_ns, &objects).into_locations() {
                 cluster.bucket.delete(garbage).unwrap();
             }
             cluster.run().unwrap();

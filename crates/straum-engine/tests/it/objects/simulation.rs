@@ -12,9 +12,9 @@ use std::sync::Arc;
 
 use fastrand::Rng;
 use straum_engine::replica::{
-    Effect, GetResponse, MAX_SEGMENT_LIST_BYTES, ObjectLocation, ObjectStorageSettings,
-    PacingSettings, Peer, PutResponse, Replica, ReplicaFailure, ReplicaOutput, ReplicaSettings,
-    SegmentRewriteJob, Snapshot,
+    Effect, GetResponse, JournalProfile, MAX_SEGMENT_LIST_BYTES, ObjectLocation,
+    ObjectStorageSettings, PacingSettings, Peer, PutResponse, Replica, ReplicaFailure,
+    ReplicaOutput, ReplicaSettings, SegmentRewriteJob, Snapshot,
 };
 use straum_engine::{Engine, JournalId, Offset, Outcome, RegisterVersion};
 
@@ -56,6 +56,8 @@ pub(crate) struct FaultRates {
     pub(crate) has_segment_outage: bool,
     /// The limit of the segment list. Healing does not change it.
     pub(crate) segment_list_bytes: usize,
+    /// The kind of storage. Healing does not change it either.
+    pub(crate) profile: JournalProfile,
     pub(crate) bug: Option<InjectedBug>,
 }
 
@@ -80,6 +82,7 @@ impl FaultRates {
             node_fault_interval_ms: 0,
             has_segment_outage: false,
             segment_list_bytes: MAX_SEGMENT_LIST_BYTES,
+            profile: JournalProfile::Bucket,
             bug: None,
         }
     }
@@ -243,7 +246,7 @@ impl Simulation {
         self.last_instance += 1;
         let objects = ObjectStorageSettings {
             object_store: Arc::new(self.store.clone()),
-            profile: straum_engine::replica::JournalProfile::Bucket,
+            profile: self.faults.profile,
             linger_ns: 20 * MS,
             retained_entries: RETAINED_ENTRIES,
             segment_bytes: 200_000,
@@ -264,10 +267,15 @@ impl Simulation {
             pacing: PacingSettings { min_wait_ns: 0, max_wait_ns: 0, idle_timeout_ns: 0 },
             objects: Some(objects),
         };
-        let replica = match snapshot {
+        let mut replica = match snapshot {
             Some(snapshot) => Replica::from_snapshot(&settings, snapshot, self.now_ns),
             None => Replica::new(&settings, self.now_ns),
         };
+        // Some replicas keep all payloads in their entries, as they do just after an upgrade.
+        if self.faults.profile == JournalProfile::Database && !self.last_instance.is_multiple_of(5)
+        {
+            replica.enable_data_tables(self.now_ns);
+        }
         let state = &mut self.nodes[node];
         state.replica = Some(replica);
         state.instance = self.last_instance;
@@ -314,7 +322,9 @@ impl Simulation {
         *timeout = timeout_at_ns;
         if read_barriers.contains(&GC_TOKEN) {
             let gc_candidates = std::mem::take(gc_candidates);
-            let garbage = replica.find_garbage(self.now_ns, &gc_candidates);
+            let candidates = gc_candidates.iter().copied().collect();
+            let garbage: Vec<_> =
+                replica.find_garbage(self.now_ns, &candidates).into_locations().collect();
             let removes_all = self.faults.bug == Some(InjectedBug::DeletesLiveObjects);
             self.store.remove(if removes_all { &gc_candidates } else { &garbage });
             let more = replica.poll();
@@ -418,6 +428,10 @@ impl Simulation {
     fn execute_in_store(&mut self, node: usize, instance: u64, event: NetworkEvent) {
         let response = match event {
             NetworkEvent::Put { location, bytes, responds } => {
+                if self.faults.profile == JournalProfile::Database && self.one_in(self.faults.error)
+                {
+                    self.store.fail_over();
+                }
                 let response = self.store.put(location, bytes);
                 if !responds {
                     return;
@@ -552,8 +566,8 @@ impl Simulation {
     /// Stops injecting faults, checks that every replica acknowledges an append, and lets all
     /// replicas catch up.
     pub(crate) fn heal_and_settle(&mut self) {
-        let segment_list_bytes = self.faults.segment_list_bytes;
-        self.faults = FaultRates { segment_list_bytes, ..FaultRates::none() };
+        let FaultRates { segment_list_bytes, profile, .. } = self.faults;
+        self.faults = FaultRates { segment_list_bytes, profile, ..FaultRates::none() };
         self.store.contents().fails_one_in = 0;
         self.run_for_ms(200_000);
         if segment_list_bytes < MAX_SEGMENT_LIST_BYTES {

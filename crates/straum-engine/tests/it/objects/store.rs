@@ -5,7 +5,9 @@ use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use straum_engine::replica::{BlockingObjectStore, ObjectLocation, PutResponse};
+use straum_engine::replica::{
+    BlockingObjectStore, ObjectLocation, PutResponse, referenced_table_objects,
+};
 use straum_engine::{Position, ReadError};
 
 /// The number of entries that the store retains.
@@ -28,6 +30,8 @@ pub(crate) enum InjectedBug {
     ReadsStale,
     /// All replicas use the same instance id.
     ReusesInstanceId,
+    /// An entry is created although a table object that it refers to is lost.
+    IgnoresMissingObjects,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -38,6 +42,10 @@ pub(crate) struct StoreContents {
     /// The ring buffer of entries, keyed by position modulo `RETAINED_ENTRIES`.
     entries: BTreeMap<u64, (Position, Arc<[u8]>)>,
     pub(crate) objects: BTreeMap<ObjectLocation, Arc<[u8]>>,
+    /// The uploaded table objects that no entry refers to. A failover can lose them.
+    pub(crate) volatile: BTreeSet<ObjectLocation>,
+    /// The number of entries that were rejected for a missing object.
+    pub(crate) rejected_entries: usize,
     /// The creation time of each object.
     created_at_ns: BTreeMap<ObjectLocation, u64>,
     pub(crate) now_ns: u64,
@@ -72,11 +80,21 @@ impl SimulatedStore {
         let mut contents = self.contents();
         let ObjectLocation::Entry(position) = location else {
             let is_new = !contents.objects.contains_key(&location);
+            if is_new && location.table_object().is_some() {
+                contents.volatile.insert(location);
+            }
             contents.objects.entry(location).or_insert(bytes);
             let now_ns = contents.now_ns;
             contents.created_at_ns.entry(location).or_insert(now_ns);
             return if is_new { PutResponse::Created } else { PutResponse::AlreadyExists };
         };
+        let referenced = referenced_table_objects(&bytes, position).unwrap_or_default();
+        if referenced.iter().any(|object| !contents.objects.contains_key(&object.location()))
+            && contents.bug != Some(InjectedBug::IgnoresMissingObjects)
+        {
+            contents.rejected_entries += 1;
+            return PutResponse::MissingObject;
+        }
         let slot = position % RETAINED_ENTRIES;
         let current = contents.entries.get(&slot).map(|(current, _)| *current);
         if current.is_some_and(|current| current >= position) {
@@ -95,7 +113,19 @@ impl SimulatedStore {
             assert!(follows, "the journal has a gap");
         }
         contents.entries.insert(slot, (position, bytes));
+        for object in referenced {
+            contents.volatile.remove(&object.location());
+        }
         PutResponse::Created
+    }
+
+    /// Loses all that a failover of a database may lose.
+    pub(crate) fn fail_over(&self) {
+        let mut contents = self.contents();
+        while let Some(location) = contents.volatile.pop_first() {
+            contents.objects.remove(&location);
+            contents.created_at_ns.remove(&location);
+        }
     }
 
     pub(crate) fn get(&self, location: ObjectLocation) -> LookupResult {
@@ -202,6 +232,7 @@ impl BlockingObjectStore for SimulatedStore {
             PutResponse::Created,
             "the object key is already in use"
         );
+        self.contents().volatile.remove(&location);
         if self.should_fail() {
             let error = io::Error::other("injected loss of the put response");
             return Err(ReadError::Io { file: location.object_key(), error });

@@ -204,14 +204,11 @@ pub(crate) fn decode_fetched(fetched: &[u8]) -> Vec<DecodedRecord> {
     decoded
 }
 
-/// Consumes a varint length, which must be below 8,192, and that many bytes. Returns `None` for
-/// length -1.
+/// Consumes a varint length and that many bytes. Returns `None` for length -1.
 fn take_nullable_bytes<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let (prefix_bytes, length) = match **rest {
-        [first, ..] if first < 0x80 => (1, usize::from(first)),
-        [first, second, ..] => (2, usize::from(first & 0x7F) | usize::from(second) << 7),
-        _ => panic!("missing length prefix"),
-    };
+    let prefix_bytes = 1 + rest.iter().position(|byte| *byte < 0x80).unwrap();
+    let digits = rest[..prefix_bytes].iter().map(|byte| usize::from(byte & 0x7F));
+    let length = digits.rfold(0, |length, digit| length << 7 | digit);
     let (taken, remainder) =
         rest[prefix_bytes..].split_at(if length == 1 { 0 } else { length / 2 });
     *rest = remainder;

@@ -218,10 +218,12 @@ impl Broker {
         self.send(&record("t", value)).await
     }
 
-    /// Produces about this many MiB to the topic `bulk`. Nine are enough for a segment.
+    /// Produces about this many MiB to the topic `bulk`, in requests that are small enough to stay
+    /// in the entries. Nine are enough for a segment.
     pub(super) async fn fill(&self, size_mib: usize) {
-        let request = produce_request("bulk", vec![(0, large_batch())]);
-        for _ in 0..size_mib {
+        let batch = batch(NON_IDEMPOTENT, &[(1, None, &"x".repeat(11_500))]);
+        let request = produce_request("bulk", vec![(0, batch)]);
+        for _ in 0..size_mib * 90 {
             self.send(&request).await;
         }
     }

@@ -165,6 +165,9 @@ fn doctor_checks_a_database_and_creates_nothing() {
         let standby = primary.standby().await;
         check(&[&url], 0, "! synchronous_standby_names is empty");
         check(&[&bucket_url(bucket.path()), "--journal", &url], 0, "read-after-write");
+        check(&[&url], 0, "backend_flush_after = 256kB");
+        primary.set("backend_flush_after", "256kB").await;
+        assert!(!run_command(&["doctor", &url]).1.contains("backend_flush_after"));
         check(&[&standby.url()], 1, "name the primary");
         check(&[&primary.app_url(PASSWORD)], 1, "needs CREATE on the database");
         check(&[&primary.app_url(&PASSWORD.repeat(2))], 1, "check the user and the password");

@@ -3,6 +3,7 @@
 use tempfile::TempDir;
 
 use super::broker::{Broker, bucket_url};
+use super::data_tables::lose_upload;
 use super::proxy::{Fault, Proxy};
 use super::rules::{ALL_RULES, cancel_commit};
 use super::run;
@@ -58,6 +59,12 @@ fn reinitialized_host_neither_splits_nor_halts_the_cluster() {
         assert_eq!(second.consume_through("after").await, ["before", "after"]);
         Broker::assert_rejected(&[&url(&[empty.port, server.port])], "different clusters").await;
     });
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn upload_that_a_failover_loses_is_repeated() {
+    run(lose_upload(ALL_RULES));
 }
 
 #[test]

@@ -53,6 +53,9 @@ pub(super) async fn exercise(location: &[&str]) {
         let values = first.client().await.read_committed(topic).await;
         assert_eq!(values, ["plain", "committed", "last"]);
     }
+    let large = "x".repeat(100_000);
+    first.produce(&large).await;
+    second.consume_through(&large).await;
     first.commit_offset(3).await;
     let member = second.join_group().await;
     first.heartbeat(&member).await;

@@ -269,6 +269,16 @@ impl Scenario {
         response.responses[0].partition_responses[0].error_code
     }
 
+    /// Writes enough entries for a segment through broker 1. Large records would bypass them.
+    fn fill_segment(&mut self) {
+        let value = vec![0; 60_000];
+        for _ in 0..10 {
+            let batch = std::iter::repeat_n(set_register("test", &value), 16).collect();
+            let write = self.simulation.server(1).broker.propose(batch);
+            self.simulation.wait_for(write).unwrap();
+        }
+    }
+
     /// Returns whether a new broker has all that clients have seen, each value once.
     fn is_consistent(&mut self) -> bool {
         self.simulation.advance(Duration::from_secs(5));
@@ -311,7 +321,7 @@ fn broker_behind_the_trimmed_prefix_cannot_append_and_restarts() {
         // After a longer pause, the broker would reject the write without trying to append it.
         scenario.simulation.pause(port, Duration::from_millis(2_800));
         scenario.load.use_broker(&mut scenario.simulation, port);
-        (0..10).for_each(|_| assert_eq!(scenario.produce_mebibyte(), 0));
+        scenario.fill_segment();
         scenario.simulation.advance(Duration::from_secs(8));
         let restarts = |error: &FatalError| matches!(error, FatalError::Replica(error) if error.is_cured_by_restart());
         scenario.is_consistent() && scenario.exits().get(&port).is_some_and(restarts)
@@ -454,7 +464,7 @@ fn journal_is_not_trimmed_if_the_upload_of_its_segment_was_lost() {
         for port in 1..=3 {
             scenario.simulation.store(port).loses_puts.store(is_lost, Ordering::Relaxed);
         }
-        (0..10).for_each(|_| assert_eq!(scenario.produce_mebibyte(), 0));
+        scenario.fill_segment();
         scenario.simulation.advance(Duration::from_secs(15));
         assert_eq!(scenario.database.model().servers[0].first_position == 0, is_lost);
     }
@@ -495,7 +505,7 @@ fn queued_records_wait_for_the_bucket_and_leave_room_for_other_writes() {
 #[test]
 #[ignore = "slow"]
 fn broker_with_a_backlog_of_appends_keeps_its_groups() {
-    let mut scenario = Scenario::new(JournalProfile::Database, None);
+    let mut scenario = Scenario::new(JournalProfile::DatabaseAndBucket, None);
     scenario.database.model().time_per_mebibyte = Duration::from_secs(1);
     let simulation = &mut scenario.simulation;
     let payload = vec![0; 500_000];

@@ -29,7 +29,9 @@ impl Load {
         self.produced += 1;
         let mut client = simulation.client(port);
         let seen = Arc::clone(&self.seen);
-        let value = self.produced.to_string();
+        // With only a database, a large record goes to the data tables, and a small one to the entry.
+        let width = if self.produced.is_multiple_of(5) { 16_000 } else { 0 };
+        let value = " ".repeat(width) + &self.produced.to_string();
         simulation.runtime.spawn(async move {
             let response = client.try_call(&request("t", &value), 9).await?;
             let offset = response.responses[0].partition_responses[0].base_offset;

@@ -173,10 +173,10 @@ impl Simulation {
         *rewrite = replica.next_rewrite();
         // A replica that was paused may not know yet which objects are live.
         replica.read_barrier(now_ns, GC_TOKEN);
-        let is_in_use = replica.data_objects_in_use();
+        let live = replica.live_data_objects();
         let mut candidates = self.store.objects_older_than(self.grace_ns);
         if !self.has_bug(InjectedBug::DeletesLiveObjects) {
-            candidates.retain(|location| !is_in_use(*location));
+            candidates.retain(|location| live.range_around(*location).is_none());
         }
         self.nodes[node].gc_candidates = candidates;
         self.poll_replica(node);
