@@ -53,7 +53,16 @@ pub(crate) async fn handle(
         });
     }
 
-    let errors = auto_create_topics(&call, &request).await?; // This takes the read barrier.
+    // librdkafka first asks only for the brokers, and closes its bootstrap connection at the
+    // response. A request that it has sent meanwhile is repeated only three seconds later.
+    let is_for_brokers = request.topics.as_ref().is_some_and(Vec::is_empty)
+        && !request.include_cluster_authorized_operations;
+    let errors = if is_for_brokers {
+        call.fresh_image().await?;
+        HashMap::new()
+    } else {
+        auto_create_topics(&call, &request).await? // This takes the read barrier.
+    };
     call.read_published_metadata(move |view, context| {
         build_response(view, context, &request, &errors)
     })

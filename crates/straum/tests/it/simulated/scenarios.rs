@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
@@ -10,7 +11,7 @@ use futures_util::future::join_all;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_protocol::messages::{
-    DescribeGroupsRequest, GroupId, JoinGroupRequest, ListGroupsRequest,
+    DescribeGroupsRequest, GroupId, JoinGroupRequest, ListGroupsRequest, MetadataRequest,
 };
 use object_store::ObjectStore;
 use straum_broker::broker::Broker;
@@ -443,4 +444,13 @@ fn members_join_during_continuous_topic_creation() {
     simulation.advance_until(|simulation| {
         simulation.group_histories().values().all(|group| group.owners().len() == 2)
     });
+}
+
+#[test]
+fn list_of_brokers_does_not_wait_for_the_storage() {
+    let mut simulation = Simulation::start_balanced(2);
+    simulation.store(1).hangs_on_get.store(true, Ordering::Relaxed);
+    simulation.store(1).hangs_on_put.store(true, Ordering::Relaxed);
+    let request = MetadataRequest::default().with_topics(Some(Vec::new()));
+    assert_eq!(simulation.call(1, request, 12).unwrap().brokers.len(), 2);
 }
