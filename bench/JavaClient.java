@@ -25,6 +25,7 @@ public class JavaClient {
             try {
                 System.out.println(switch (words[1]) {
                     case "create" -> create(words[2], Integer.parseInt(words[3]));
+                    case "assign" -> assign(words[2], Integer.parseInt(words[3]), Integer.parseInt(words[4]), words[5]);
                     case "await" -> awaitHealthy();
                     case "leader" -> leader(words[2]);
                     case "flush" -> setFlushInterval(words[2], words[3]);
@@ -52,6 +53,19 @@ public class JavaClient {
     static String create(String topic, int partitions) throws Exception {
         try (var admin = admin()) {
             admin.createTopics(List.of(new NewTopic(topic, partitions, (short) 3))).all().get();
+        }
+        return "{}";
+    }
+
+    /** Creates a topic whose partitions all prefer the broker with this port as their leader. */
+    static String assign(String topic, int partitions, int port, String retentionBytes) throws Exception {
+        try (var admin = admin()) {
+            var replicas = admin.describeCluster().nodes().get().stream()
+                .sorted(Comparator.comparing(node -> node.port() != port)).map(node -> node.id()).toList();
+            var assignments = new HashMap<Integer, List<Integer>>();
+            for (int partition = 0; partition < partitions; partition++) assignments.put(partition, replicas);
+            var configs = Map.of("retention.bytes", retentionBytes);
+            admin.createTopics(List.of(new NewTopic(topic, assignments).configs(configs))).all().get();
         }
         return "{}";
     }

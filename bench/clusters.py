@@ -144,11 +144,13 @@ class Cluster:
 class StraumCluster(Cluster):
     """Straum on PostgreSQL with a synchronous standby, on MinIO, or on both."""
 
-    def __init__(self, name, binary, has_postgres=True, has_bucket=False, arguments=()):
+    def __init__(self, name, binary, has_postgres=True, has_bucket=False, arguments=(), settings=()):
         super().__init__(name)
         self.has_postgres, self.has_bucket = has_postgres, has_bucket
         self.command, self.env = [binary, "serve", *arguments], dict(os.environ)
         self.primary_port, self.standby_port, self.minio_port = self.other_ports[:3]
+        self.monitor_ports = self.other_ports[3:6]
+        self.settings = [f"--{setting}" for setting in settings]
 
     def start_dependencies(self):
         if self.has_bucket:
@@ -160,7 +162,8 @@ class StraumCluster(Cluster):
             self.command += ["--journal" if self.has_bucket else "--store", url]
 
     def start_broker(self, index):
-        self.spawn(index, [*self.command, "--listen", self.addresses[index], "--monitor", "127.0.0.1:0"], env=self.env)
+        monitor = f"127.0.0.1:{self.monitor_ports[index]}"
+        self.spawn(index, [*self.command, "--listen", self.addresses[index], "--monitor", monitor], env=self.env)
 
     def start_minio(self):
         address, user, password = f"127.0.0.1:{self.minio_port}", "straum", "straum-secret"
@@ -183,7 +186,7 @@ class StraumCluster(Cluster):
             if self.processes[role].wait(180) != 0:
                 raise RuntimeError(f"{tool} failed; see {self.log_path(role)}")
             settings = ["--listen_addresses=127.0.0.1", "--unix_socket_directories=", "--synchronous_standby_names=*"]
-            self.spawn(role, [self.bin_dir / "postgres", "-D", role, "-p", port, *settings], **user)
+            self.spawn(role, [self.bin_dir / "postgres", "-D", role, "-p", port, *settings, *self.settings], **user)
 
         def has_row(query):
             with contextlib.suppress(RuntimeError):
@@ -197,7 +200,7 @@ class StraumCluster(Cluster):
 
     def query(self, query):
         """Returns the integers that a query yields on the primary."""
-        psql = [self.bin_dir / "psql", "-XAt", "-F", " ", "-h", "127.0.0.1", "-p", self.primary_port, "-U", "postgres"]
+        psql = [self.bin_dir / "psql", "-XAtq", "-F", " ", "-h", "127.0.0.1", "-p", self.primary_port, "-U", "postgres"]
         return list(map(int, run([*psql, "-c", query]).split()))
 
 

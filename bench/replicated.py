@@ -59,11 +59,11 @@ def parse_arguments():
     return options
 
 
-def install(options):
+def install(needs_minio):
     WORK_DIR.mkdir(parents=True, exist_ok=True)
     build_straum()
     build(["bash", "-c", ". tests/lib/common.sh && install_client kafka"])
-    if {"straum-journal", "straum-bucket"} & set(options.servers) and not MINIO.exists():
+    if needs_minio and not MINIO.exists():
         build("go install github.com/minio/minio@latest", env={"GOBIN": str(MINIO.parent)})
     postgres_bin_dir()
 
@@ -252,7 +252,7 @@ def main():
     options = parse_arguments()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     if not options.results and network.IN_NAMESPACE not in os.environ:
-        install(options)
+        install(needs_minio={"straum-journal", "straum-bucket"} & set(options.servers))
         if not options.loopback_only:
             network.enter_namespace()
     replicated_report.print_report(options.results or [run_all(options)], options.update_docs)

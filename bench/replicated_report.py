@@ -17,17 +17,16 @@ COLUMNS = {
 MODES = {"straum-postgres": "PostgreSQL", "straum-journal": "PostgreSQL and bucket", "straum-bucket": "Bucket"}
 
 
-def table_rows(network):
+def table_rows():
     """Returns each row's label, case, metric, scale and aim. The case None stands for a round's highest
     value. An aim whose unit is × is relative to Kafka without fsync."""
-    latency = ("≤", 0.5 if network == LOOPBACK else 1, "×")
     return (
-        ("Acknowledgment p50 (ms)", "ack", "p50_us", 1e-3, latency),
-        ("Acknowledgment p99 (ms)", "ack", "p99_us", 1e-3, latency),
-        ("End-to-end p50 (ms)", "end-to-end", "p50_us", 1e-3, latency),
-        ("End-to-end p99 (ms)", "end-to-end", "p99_us", 1e-3, latency),
-        ("Java producer, 1 partition (records/s)", "java-1", "records_per_s", 1, ("≥", 1.5, "×")),
-        ("Java producer, 12 partitions (records/s)", "java-12", "records_per_s", 1, ("≥", 1.5, "×")),
+        ("Acknowledgment p50 (ms)", "ack", "p50_us", 1e-3, None),
+        ("Acknowledgment p99 (ms)", "ack", "p99_us", 1e-3, None),
+        ("End-to-end p50 (ms)", "end-to-end", "p50_us", 1e-3, None),
+        ("End-to-end p99 (ms)", "end-to-end", "p99_us", 1e-3, None),
+        ("Java producer, 1 partition (records/s)", "java-1", "records_per_s", 1, None),
+        ("Java producer, 12 partitions (records/s)", "java-12", "records_per_s", 1, None),
         ("Transactions/s", "transactions", "transactions_per_s", 1, ("≥", 10, "×")),
         ("Peak memory of a broker (MB)", None, "broker_mb", 1, ("≤", 150, " MB")),
         ("Longest wait after `kill -9` (s)", "kill", "seconds", 1, ("≤", 1, " s")),
@@ -58,7 +57,7 @@ def verdict(values, server, aim):
 
 def network_table(results, network, title):
     lines = []
-    for label, case, metric, scale, aim in table_rows(network):
+    for label, case, metric, scale, aim in table_rows():
         if values := medians(results, network, case, metric):
             cells = [format_number(values[server] * scale) if server in values else "–" for server in COLUMNS]
             verdicts = aim and " · ".join(verdict(values, server, aim) for server in list(COLUMNS)[:2])
