@@ -8,6 +8,7 @@ import java.util.concurrent.*;
 import java.util.concurrent.atomic.*;
 import org.apache.kafka.clients.admin.*;
 import org.apache.kafka.clients.producer.*;
+import org.apache.kafka.common.TopicPartition;
 import org.apache.kafka.common.config.ConfigResource;
 import org.apache.kafka.common.errors.RetriableException;
 import org.apache.kafka.common.serialization.ByteArraySerializer;
@@ -26,6 +27,7 @@ public class JavaClient {
                 System.out.println(switch (words[1]) {
                     case "create" -> create(words[2], Integer.parseInt(words[3]));
                     case "assign" -> assign(words[2], Integer.parseInt(words[3]), Integer.parseInt(words[4]), words[5]);
+                    case "expire" -> expire(words[2], Long.parseLong(words[3]));
                     case "await" -> awaitHealthy();
                     case "leader" -> leader(words[2]);
                     case "flush" -> setFlushInterval(words[2], words[3]);
@@ -66,6 +68,21 @@ public class JavaClient {
             for (int partition = 0; partition < partitions; partition++) assignments.put(partition, replicas);
             var configs = Map.of("retention.bytes", retentionBytes);
             admin.createTopics(List.of(new NewTopic(topic, assignments).configs(configs))).all().get();
+        }
+        return "{}";
+    }
+
+    /** Deletes all but the newest records of each of a topic's partitions. */
+    static String expire(String topic, long keptRecords) throws Exception {
+        try (var admin = admin()) {
+            var latest = new HashMap<TopicPartition, OffsetSpec>();
+            for (var partition : admin.describeTopics(List.of(topic)).allTopicNames().get().get(topic).partitions()) {
+                latest.put(new TopicPartition(topic, partition.partition()), OffsetSpec.latest());
+            }
+            var deletions = new HashMap<TopicPartition, RecordsToDelete>();
+            admin.listOffsets(latest).all().get().forEach((partition, end) ->
+                deletions.put(partition, RecordsToDelete.beforeOffset(Math.max(0, end.offset() - keptRecords))));
+            admin.deleteRecords(deletions).all().get();
         }
         return "{}";
     }
