@@ -356,7 +356,7 @@ impl ClusterJournal {
         self.database().is_some_and(|database| database.is_full())
     }
 
-    /// Returns the time that every timeout of a wait for the journal gains, because the storage is
+    /// Returns the time to add to a timeout of a wait for the journal, because the storage is
     /// alive but slow. It is zero both while the storage is fast and while it is unavailable.
     pub(crate) fn grace_period(&self) -> Duration {
         self.grace_period

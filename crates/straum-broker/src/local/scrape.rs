@@ -170,8 +170,8 @@ async fn render_head(server: &ServerState) -> Head {
 /// Measures what only the broker's thread knows. Returns `None` if the broker is not ready.
 async fn measure_coordinator(server: &ServerState) -> Option<String> {
     server.broker.fresh_image()?;
-    let mut out = read_with_timeout(server, measure_broker).await?;
-    let data_dir = read_with_timeout(server, |broker| broker.data_dir().to_owned()).await?;
+    let measure = |broker: &Broker| (measure_broker(broker), broker.data_dir().to_owned());
+    let (mut out, data_dir) = read_with_timeout(server, measure).await?;
     measure_disk(&data_dir, &mut out);
     let OpenTransactions { count, oldest_ms } = count_open_transactions(server).await?;
     out.add("straum_open_transactions", count, "Open transactions that this broker coordinates");

@@ -110,12 +110,20 @@ impl Database {
     /// Fails if a statement fails, as it does unless the role owns the schema.
     pub async fn revise_schema(&self) -> Result<(), PostgresError> {
         let statement = "SELECT to_regclass('straum.barrier_sequence') IS NOT NULL";
-        let is_revised = || self.query_value::<bool>(Lane::Maintenance, statement, &[]);
-        if is_revised().await? {
+        self.migrate(REVISION, || self.query_value(Lane::Maintenance, statement, &[])).await
+    }
+
+    /// Runs a script that changes the schema, unless `is_applied` or another process is faster.
+    async fn migrate<F: Future<Output = Result<bool, PostgresError>>>(
+        &self,
+        script: &str,
+        is_applied: impl Fn() -> F,
+    ) -> Result<(), PostgresError> {
+        if is_applied().await? {
             return Ok(());
         }
-        match self.run_script(Lane::Maintenance, REVISION).await {
-            Err(error) if !is_revised().await? => Err(error),
+        match self.run_script(Lane::Maintenance, script).await {
+            Err(error) if !is_applied().await? => Err(error),
             _ => Ok(()),
         }
     }
@@ -144,13 +152,7 @@ impl Database {
     /// # Errors
     /// Fails if a statement fails.
     pub async fn create_data_tables(&self) -> Result<(), PostgresError> {
-        if self.has_data_tables().await? {
-            return Ok(());
-        }
-        match self.run_script(Lane::Maintenance, DATA_TABLES).await {
-            Err(error) if !self.has_data_tables().await? => Err(error),
-            _ => Ok(()),
-        }
+        self.migrate(DATA_TABLES, || self.has_data_tables()).await
     }
 
     /// Creates the cluster, unless another process is faster. Returns the cluster that exists.

@@ -1,4 +1,4 @@
-//! A database that is slow or lacks its standby, and what an operator is told.
+//! A database that is slow or lacks its standby, and the diagnosis that the broker reports for it.
 
 use futures_util::future::join_all;
 use rustix::process::Signal;

@@ -1,39 +1,19 @@
 //! A tablespace that records fill up, and that deleting a topic must empty.
 
-use std::process::Command;
+use std::os::unix::fs::chown;
 
 use kafka_protocol::ResponseError::KafkaStorageError;
 use kafka_protocol::messages::ProduceRequest;
-use tempfile::TempDir;
 use tokio_postgres::NoTls;
 
 use super::broker::{Broker, assert_succeeds, record, run_command};
 use super::data_tables::start;
-use super::server::{NOBODY, Server, output};
+use super::server::{NOBODY, Server};
 use super::{DEADLINE, poll, run, within};
 use crate::common::{NON_IDEMPOTENT, batch, produce_request};
+use crate::directories::SmallDisk;
 
 const FULL: &str = "out of disk space";
-
-/// A file system of 200 MiB.
-struct SmallDisk(TempDir);
-
-impl SmallDisk {
-    fn mount() -> Self {
-        let dir = TempDir::new().unwrap();
-        let options = format!("size=200m,mode=700,uid={NOBODY}");
-        output(
-            Command::new("mount").args(["-t", "tmpfs", "-o", &options, "tmpfs"]).arg(dir.path()),
-        );
-        Self(dir)
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        Command::new("umount").arg("--lazy").arg(self.0.path()).status().ok();
-    }
-}
 
 /// Returns one request with a record of this size for each topic.
 fn request(records: &[(&str, usize)]) -> ProduceRequest {
@@ -54,9 +34,10 @@ struct FullCluster {
 
 /// Repeats the requests at two brokers until the disk is full. The first is for the topic `kept`.
 async fn fill(requests: &[ProduceRequest]) -> FullCluster {
-    let disk = SmallDisk::mount();
+    let disk = SmallDisk::mount(200);
+    chown(disk.path(), Some(NOBODY), None).unwrap();
     let server = Server::primary().await;
-    server.sql(&format!("CREATE TABLESPACE small LOCATION '{}'", disk.0.path().display())).await;
+    server.sql(&format!("CREATE TABLESPACE small LOCATION '{}'", disk.path().display())).await;
     server.sql("GRANT CREATE ON TABLESPACE small TO straum").await;
     server.set("default_tablespace", "small").await;
     let brokers = [start(&server.url()).await, start(&server.url()).await];
@@ -128,7 +109,7 @@ fn new_broker_spares_the_reserve_and_notices_a_larger_disk_during_a_backup() {
         let request = record("kept", "v");
         assert_eq!(broker.try_send(&request).await.unwrap().0, KafkaStorageError.code());
 
-        output(Command::new("mount").args(["-o", "remount,size=400m"]).arg(cluster.disk.0.path()));
+        cluster.disk.grow(400);
         broker.send(&request).await;
     });
 }

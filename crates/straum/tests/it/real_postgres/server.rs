@@ -43,7 +43,7 @@ pub(super) fn url(ports: &[u16]) -> String {
     format!("postgres://straum@{}/postgres", hosts.join(","))
 }
 
-pub(super) fn output(command: &mut Command) -> String {
+fn output(command: &mut Command) -> String {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
     assert!(output.status.success(), "{command:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
