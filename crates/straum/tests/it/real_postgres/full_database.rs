@@ -1,15 +1,16 @@
 //! A tablespace that records fill up, and that deleting a topic must empty.
 
+use std::io;
 use std::os::unix::fs::chown;
 
 use kafka_protocol::ResponseError::KafkaStorageError;
 use kafka_protocol::messages::ProduceRequest;
 use tokio_postgres::NoTls;
 
-use super::broker::{Broker, assert_succeeds, record, run_command};
+use super::broker::{Broker, assert_succeeds, bucket_url, record, run_command};
 use super::data_tables::start;
 use super::server::{NOBODY, Server};
-use super::{DEADLINE, poll, run, within};
+use super::{DEADLINE, poll, run, wait_for, within};
 use crate::common::{NON_IDEMPOTENT, batch, produce_request};
 use crate::directories::SmallDisk;
 
@@ -32,14 +33,19 @@ struct FullCluster {
     kept_count: usize,
 }
 
-/// Repeats the requests at two brokers until the disk is full. The first is for the topic `kept`.
-async fn fill(requests: &[ProduceRequest]) -> FullCluster {
+async fn start_on_small_disk() -> (SmallDisk, Server) {
     let disk = SmallDisk::mount(200);
     chown(disk.path(), Some(NOBODY), None).unwrap();
     let server = Server::primary().await;
     server.sql(&format!("CREATE TABLESPACE small LOCATION '{}'", disk.path().display())).await;
     server.sql("GRANT CREATE ON TABLESPACE small TO straum").await;
     server.set("default_tablespace", "small").await;
+    (disk, server)
+}
+
+/// Repeats the requests at two brokers until the disk is full. The first is for the topic `kept`.
+async fn fill(requests: &[ProduceRequest]) -> FullCluster {
+    let (disk, server) = start_on_small_disk().await;
     let brokers = [start(&server.url()).await, start(&server.url()).await];
     server.wait_until("pg_relation_size('straum.reserve') > 0").await;
     for topic in ["kept", "deleted"] {
@@ -111,5 +117,28 @@ fn new_broker_spares_the_reserve_and_notices_a_larger_disk_during_a_backup() {
 
         cluster.disk.grow(400);
         broker.send(&request).await;
+    });
+}
+
+#[test]
+#[ignore = "needs PostgreSQL and root"]
+fn journal_in_a_database_that_another_application_has_filled_recovers() {
+    run(async {
+        let (disk, server) = start_on_small_disk().await;
+        let bucket = tempfile::tempdir().unwrap();
+        let broker = Broker::start(&[&bucket_url(bucket.path()), "--journal", &server.url()]).await;
+        broker.send(&record("kept", "before")).await;
+
+        let mut ballast = tempfile::tempfile_in(disk.path()).unwrap();
+        wait_for("the diagnosis", async || {
+            io::copy(&mut io::repeat(0), &mut ballast).unwrap_err();
+            broker.try_send(&request(&[("kept", 10_000)])).await;
+            broker.http("GET /readyz", "").contains(FULL)
+        })
+        .await;
+        broker.assert_diagnosis_everywhere(FULL).await;
+
+        drop(ballast);
+        broker.send(&record("kept", "after")).await;
     });
 }
