@@ -45,6 +45,10 @@ pub const READ_THREAD_BYTES: usize = MIB;
 /// The memory of a request apart from its frame, in bytes: its futures, its job, a small response.
 const REQUEST_BYTES: usize = 2 * 1024;
 
+/// The part of a `Produce`'s elements that is charged with its frame, in bytes. It covers one
+/// partition, so that thousands of small writes that wait for storage leave `elements` to fetches.
+const WRITE_ELEMENTS_BYTES: usize = 1536;
+
 /// The most that a client's portion of the `writes` pool can be, in bytes. It is below a cluster's
 /// write buffer of 64 MiB, so that one client waits instead of having its writes rejected.
 const MAX_WRITES_PORTION_BYTES: usize = 48 * MIB;
@@ -88,6 +92,11 @@ pub enum PoolKind {
 impl PoolKind {
     const ALL: [Self; 5] =
         [Self::SplitWrites, Self::Writes, Self::Requests, Self::Elements, Self::Responses];
+
+    /// Returns how much of a request's elements the charge of a frame in this pool covers.
+    fn included_elements_bytes(self) -> usize {
+        if self == Self::Writes { WRITE_ELEMENTS_BYTES } else { 0 }
+    }
 
     fn name(self) -> &'static str {
         match self {
@@ -217,7 +226,7 @@ impl Account {
         kind: PoolKind,
         frame_bytes: usize,
     ) -> Result<Charge, PoolTimeout> {
-        self.charge(kind, REQUEST_BYTES + frame_bytes).await
+        self.charge(kind, REQUEST_BYTES + kind.included_elements_bytes() + frame_bytes).await
     }
 
     /// Takes `bytes` from the allowance if they fit, and otherwise waits for a pool.
@@ -392,6 +401,7 @@ impl RequestMemory {
     /// # Errors
     /// Fails after a minute.
     pub(crate) async fn reserve_elements(&self, bytes: usize) -> Result<(), PoolTimeout> {
+        let bytes = bytes.saturating_sub(self.lock().frame.kind.included_elements_bytes());
         let elements = self.account.charge(PoolKind::Elements, bytes).await?;
         self.lock().elements = Some(elements);
         Ok(())

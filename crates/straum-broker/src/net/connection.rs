@@ -20,11 +20,8 @@ use crate::api::session::{ConnectionState, Session};
 use crate::limits::memory::Account;
 use crate::logging::REQUESTS_TARGET;
 pub use crate::net::error::ConnectionError;
-use crate::net::request_reader::{Dispatcher, RequestReader};
+use crate::net::request_reader::{Dispatcher, MAX_IN_FLIGHT_WRITES, RequestReader};
 use crate::net::response_writer::write_responses;
-
-/// The maximum number of in-flight requests per connection.
-const MAX_IN_FLIGHT: usize = 32;
 
 /// How long responses are still sent after the client has half-closed the connection.
 const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -60,7 +57,7 @@ pub async fn serve(
     let state = Arc::clone(&session.connection_state);
     let mut closure = ClosureGuard { state, is_closed_by_broker: true };
     let is_peer = &AtomicBool::new(false);
-    let (queue, in_flight) = mpsc::channel(MAX_IN_FLIGHT);
+    let (queue, in_flight) = mpsc::channel(MAX_IN_FLIGHT_WRITES);
     let (stop_writer, writer_stop) = oneshot::channel::<()>();
 
     // Each half stops the other: the writer stops when no requests remain, and the reader stops

@@ -29,6 +29,15 @@ use crate::net::produce_splitter::{ProduceFormat, ProduceSplitter};
 use crate::net::response_writer::PendingRequest;
 use crate::net::transfer::Transfer;
 
+/// How many requests of a connection may be in flight when a `Produce` is added. These requests
+/// share their commits, and librdkafka sends one per partition every few milliseconds, however long
+/// a commit takes.
+pub(super) const MAX_IN_FLIGHT_WRITES: usize = 4096;
+
+/// The same for any other request. Such requests run one after the other, so reading further ahead
+/// would only take memory.
+const MAX_IN_FLIGHT_REQUESTS: usize = 32;
+
 /// The maximum request size on an unauthenticated connection, in bytes. It bounds the memory of
 /// clients that never authenticate, which no pool has to provide.
 const MAX_UNAUTHENTICATED_FRAME_BYTES: usize = 32 * 1024;
@@ -122,9 +131,9 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
         &mut self,
         deadline: Instant,
     ) -> Result<Status, ConnectionError> {
-        let Dispatcher { server, account, queue, .. } = self.dispatcher;
+        let Dispatcher { server, account, .. } = self.dispatcher;
         // Such requests are charged to no pool, so they are not read ahead.
-        if queue.reserve_many(queue.max_capacity()).await.is_err() {
+        if self.dispatcher.wait_for_queue_length(0).await == Status::Ended {
             return Ok(Status::Ended);
         }
         let session = &self.dispatcher.session;
@@ -183,7 +192,12 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
         let mut transfer = Transfer::incoming(account);
         self.input.buffer_field(length.min(KEY_AND_VERSION_BYTES), &mut transfer).await?;
         let is_produce = self.input.buffer.starts_with(&PRODUCE_PREFIX);
-        if is_produce && self.dispatcher.pass_produce_barrier().await == Status::Ended {
+        let status = if is_produce {
+            self.dispatcher.pass_produce_barrier().await
+        } else {
+            self.dispatcher.wait_for_queue_length(MAX_IN_FLIGHT_REQUESTS).await
+        };
+        if status == Status::Ended {
             return Ok(Status::Ended);
         }
 
@@ -276,6 +290,14 @@ impl<'a, R: AsyncRead + Unpin> RequestReader<'a, R> {
 }
 
 impl Dispatcher<'_> {
+    /// Waits until at most `max_length` requests are queued for the writer.
+    async fn wait_for_queue_length(&mut self, max_length: usize) -> Status {
+        let free_slots = self.queue.max_capacity() - max_length;
+        let has_room = self.queue.capacity() >= free_slots
+            || self.queue.reserve_many(free_slots).await.is_ok();
+        if has_room { Status::Open } else { Status::Ended }
+    }
+
     /// Waits for the earlier requests that can change the result of a `Produce`.
     async fn pass_produce_barrier(&mut self) -> Status {
         let Some(barrier) = self.produce_barrier.take() else { return Status::Open };

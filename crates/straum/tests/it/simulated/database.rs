@@ -18,6 +18,7 @@ use kafka_protocol::protocol::{Decodable, HeaderVersion};
 use object_store::{ObjectStore, Result};
 use straum_broker::broker::FatalError;
 use straum_broker::cluster::history::JournalError;
+use straum_broker::limits::memory::PoolKind;
 use straum_broker::metadata::registers::set_register;
 use straum_engine::admin::StoredEntry;
 use straum_engine::replica::{
@@ -34,8 +35,9 @@ use tokio::time::{Instant, sleep};
 use super::Simulation;
 use super::load::{Load, request};
 use crate::common::{
-    ConfigResource, alter_config_request, encode_frame, list_offsets_request, metadata_request,
-    offset_commit_request, offset_fetch_request, partition_log_name, str_bytes,
+    ConfigResource, NON_IDEMPOTENT, alter_config_request, batch, encode_frame,
+    list_offsets_request, metadata_request, offset_commit_request, offset_fetch_request,
+    partition_log_name, produce_request, str_bytes,
 };
 use crate::faulty_store::FaultyStore;
 
@@ -617,4 +619,28 @@ fn commits_of_ten_seconds_delay_no_routing_and_pipelined_requests_share_their_wa
     });
     let committed = scenario.simulation.call(1, offset_fetch_request(), 7).unwrap();
     assert_eq!(committed.topics[0].partitions[0].committed_offset, 10);
+}
+
+/// librdkafka does this by default: it neither limits its requests nor lets its batches grow.
+#[test]
+#[ignore = "slow"]
+fn thousand_small_writes_share_their_slow_commits_and_leave_the_other_pools_alone() {
+    const REQUEST_COUNT: usize = 1000;
+    let commit_delay = Duration::from_secs(5);
+    let mut scenario = Scenario::with_commit_delay(commit_delay);
+    let mut client = scenario.simulation.client(1);
+    let pools = Arc::clone(scenario.simulation.server(1).broker.pools());
+    scenario.simulation.wait_for(async move {
+        let started_at = Instant::now();
+        let request = produce_request("t", vec![(0, batch(NON_IDEMPOTENT, &[(1, None, "v")]))]);
+        for _ in 0..REQUEST_COUNT {
+            client.send(&encode_frame(&request, 9, 0)).await;
+        }
+        sleep(commit_delay / 2).await;
+        assert_eq!(pools.get(PoolKind::Elements).usage().held, 0);
+        for _ in 0..REQUEST_COUNT {
+            client.receive().await.unwrap();
+        }
+        assert!(started_at.elapsed() < 3 * commit_delay);
+    });
 }
