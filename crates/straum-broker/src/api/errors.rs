@@ -32,6 +32,13 @@ pub(super) struct ErrorFields {
     pub(super) message: Option<StrBytes>,
 }
 
+impl ErrorFields {
+    /// Replaces a null message with an empty one, which Kafka sends in a few APIs.
+    pub(super) fn or_empty_message(self) -> Self {
+        Self { code: self.code, message: Some(self.message.unwrap_or_default()) }
+    }
+}
+
 impl From<ApiError> for ErrorFields {
     fn from(ApiError { error, reason }: ApiError) -> Self {
         Self { code: error.code(), message: Some(to_wire_message(&reason)) }

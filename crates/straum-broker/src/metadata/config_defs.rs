@@ -90,6 +90,24 @@ pub const CLEANER_ENABLE: &str = "log.cleaner.enable";
 /// The maximum number of members of a group. A request may visit all of them.
 pub(crate) const MAX_GROUP_MEMBERS: u16 = 10_000;
 
+/// Returns whether a broker config, which Straum can change at runtime, needs a restart in Kafka.
+pub(crate) fn is_static_in_kafka(name: &str) -> bool {
+    const STATIC: [&str; 11] = [
+        "auto.create.topics.enable",
+        "default.replication.factor",
+        "fetch.max.bytes",
+        CLEANER_ENABLE,
+        "log.retention.hours",
+        "log.retention.minutes",
+        "num.partitions",
+        "offset.metadata.max.bytes",
+        "offsets.retention.minutes",
+        "transaction.max.timeout.ms",
+        "transactional.id.expiration.ms",
+    ];
+    name.starts_with("group.") || STATIC.contains(&name)
+}
+
 impl ConfigDef {
     /// Returns whether the config is reported only if it is set, because Apache Kafka lacks it or
     /// hides it. Tools copy the reported configs to other clusters.

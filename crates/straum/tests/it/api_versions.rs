@@ -15,7 +15,6 @@ use kafka_protocol::messages::alter_user_scram_credentials_request::{
 use kafka_protocol::messages::create_acls_request::AclCreation;
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
 use kafka_protocol::messages::create_topics_request::{CreatableTopic, CreatableTopicConfig};
-use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
 use kafka_protocol::messages::delete_records_request::{
     DeleteRecordsPartition, DeleteRecordsTopic,
 };
@@ -68,14 +67,15 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::{Encodable, Request};
 use straum_broker::api::{APIS, ApiSpec};
+use straum_protocol::acl::Operation;
 use straum_protocol::{schema, schemas};
 
 use crate::common::{
-    Client, NON_IDEMPOTENT, alter_quotas_request, alter_share_offsets_request,
+    ADMIN, Client, EVE, NON_IDEMPOTENT, alter_quotas_request, alter_share_offsets_request, any_acl,
     api_versions_request, batch, delete_share_offsets_request, describe_quorum_request,
     describe_share_offsets_request, elect_leaders_request, group_id, in_memory_server,
-    produce_request, reassign_request, share_heartbeat_request, str_bytes, topic_name,
-    update_feature_request, write_marker_request,
+    produce_request, reassign_request, server_with_super_user, share_heartbeat_request, str_bytes,
+    topic_name, topic_resource, update_feature_request, write_marker_request,
 };
 
 /// An API key and the debug-formatted response for each of its versions.
@@ -116,6 +116,40 @@ async fn every_advertised_api_version_is_served() {
     tested.sort_unstable();
     let served: Vec<_> = APIS.iter().map(|api| api.key as i16).collect();
     assert_eq!(tested, served);
+}
+
+/// The APIs in which Apache Kafka 4.4 sends an empty error message where the others have null.
+const APIS_WITH_EMPTY_MESSAGE: [ApiKey; 8] = [
+    ApiKey::CreateAcls,
+    ApiKey::DescribeAcls,
+    ApiKey::DescribeClientQuotas,
+    ApiKey::DescribeConfigs,
+    ApiKey::DescribeQuorum,
+    ApiKey::DescribeUserScramCredentials,
+    ApiKey::FindCoordinator,
+    ApiKey::SaslAuthenticate,
+];
+
+/// Checks the newest versions, because the decoder fills in the fields that a version lacks.
+#[tokio::test]
+async fn absent_strings_are_null_or_empty_as_in_kafka() {
+    let server = server_with_super_user(ADMIN, true);
+    let mut admin = Client::authenticated_as(&server, ADMIN);
+    admin.create_topic("t", 2, &[]).await;
+    for (key, responses) in send_all_apis(&mut admin).await {
+        let is_empty = APIS_WITH_EMPTY_MESSAGE.iter().any(|api| *api as i16 == key);
+        let wrong = if is_empty { "error_message: None" } else { r#"error_message: Some("")"# };
+        let newest = responses.last().unwrap();
+        assert!(!newest.contains(wrong), "{newest}");
+        assert!(!newest.contains(r#"documentation: Some("")"#), "{newest}");
+    }
+
+    admin.allow(EVE, Operation::Read, topic_resource("t")).await;
+    let deleted = admin.call(&DeleteAclsRequest::default().with_filters(vec![any_acl()]), 3).await;
+    assert_eq!(deleted.filter_results[0].matching_acls[0].error_message, None);
+    let mut eve = Client::authenticated_as(&server, EVE);
+    let denied = eve.call(&DescribeUserScramCredentialsRequest::default(), 0).await;
+    assert_eq!(denied.error_message, None);
 }
 
 /// Sends every API in every version and returns the responses.
@@ -414,7 +448,7 @@ async fn send_security_apis(client: &mut Client, results: &mut Vec<ApiResponses>
     .await;
     send_all_versions(client, results, |_| DescribeAclsRequest::default()).await;
     send_all_versions(client, results, |_| {
-        DeleteAclsRequest::default().with_filters(vec![DeleteAclsFilter::default()])
+        DeleteAclsRequest::default().with_filters(vec![any_acl()])
     })
     .await;
     send_all_versions(client, results, |_| {

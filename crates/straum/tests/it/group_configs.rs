@@ -18,25 +18,6 @@ const SESSION: &str = "consumer.session.timeout.ms";
 const INTERVAL: &str = "consumer.heartbeat.interval.ms";
 
 #[tokio::test]
-async fn replacing_the_configs_of_one_broker_keeps_those_of_the_cluster() {
-    let client = &mut Client::new(&in_memory_server());
-    let name = "log.cleaner.min.compaction.lag.ms";
-    assert_eq!(client.set_config(ConfigResource::Cluster, name, "9").await.error_code, 0);
-    for (broker, code, expected) in [("1", InvalidRequest.code(), "9"), ("", 0, "0")] {
-        assert_eq!(
-            client
-                .replace_configs(ConfigResource::Broker(broker), &[("num.partitions", Some("2"))])
-                .await,
-            code
-        );
-        assert_eq!(
-            client.describe_configs(ConfigResource::Broker("1")).await[name].value,
-            expected
-        );
-    }
-}
-
-#[tokio::test]
 async fn group_configs_precede_and_outlive_group_and_survive_restart() {
     let mut broker = OnDiskBroker::new();
     let client = &mut broker.client;

@@ -37,6 +37,7 @@ mod fetch;
 mod group_configs;
 mod group_scenarios;
 mod groups;
+mod harmless_requests;
 mod hostile_clients;
 mod injected_bugs;
 mod known_broker_bugs;

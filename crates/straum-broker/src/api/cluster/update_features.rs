@@ -19,6 +19,9 @@ use crate::metadata::registers::{CLUSTER_VERSION, set_register};
 /// The first version without a result for each feature.
 const FIRST_VERSION_WITHOUT_RESULTS: i16 = 2;
 
+/// Kafka's upgrade type for raising a level.
+const UPGRADE: i8 = 1;
+
 pub(crate) async fn handle(
     call: ApiCall,
     request: UpdateFeaturesRequest,
@@ -27,8 +30,9 @@ pub(crate) async fn handle(
     // An older broker that registers after this read stops when it sees the new version.
     let limit = call.server.broker.read_applied(Broker::max_cluster_version).await?;
     let updates = &request.feature_updates;
-    let own_updates = updates.iter().filter(|update| &*update.feature == ClusterVersion::FEATURE);
-    let target = own_updates.map(|update| update.max_version_level).max();
+    // As in Kafka, the last update of a repeated feature counts.
+    let own_update = updates.iter().rfind(|update| &*update.feature == ClusterVersion::FEATURE);
+    let target = own_update.map(|update| update.max_version_level);
     let audit = target.map(|level| {
         let details = format_args!("{}={level}", ClusterVersion::FEATURE);
         call.context.audit(Resource::Cluster, details).unless(request.validate_only)
@@ -77,6 +81,8 @@ fn validate(
         (requested != level).then(|| format!("this broker supports only version {level}"))
     } else if requested < current.level.cast_signed() {
         Some(format!("the cluster has version {}, which cannot be lowered", current.level))
+    } else if requested > current.level.cast_signed() && update.upgrade_type != UPGRADE {
+        Some(format!("the cluster has version {}, which only an upgrade can raise", current.level))
     } else {
         let is_unsupported = requested.cast_unsigned() > max_level.max(current.level);
         is_unsupported

@@ -1,5 +1,5 @@
-//! `AlterConfigs`: replaces all configs of a topic or group, or all cluster-wide broker configs.
-//! Configs that the request omits revert to their defaults.
+//! `AlterConfigs`: replaces all configs of a topic or group. Configs that the request omits revert
+//! to their defaults. It can also set broker configs, but never resets one.
 
 use kafka_protocol::messages::alter_configs_response::AlterConfigsResourceResponse;
 use kafka_protocol::messages::{AlterConfigsRequest, AlterConfigsResponse};

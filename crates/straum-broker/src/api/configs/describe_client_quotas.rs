@@ -34,7 +34,7 @@ pub(crate) fn handle(
         let matching = entities.filter(|(entity, _)| matches(entity, filter, request.strict));
         matching.map(describe_entity).collect()
     });
-    let error = ErrorFields::from(filter.map(|_| ()));
+    let error = ErrorFields::from(filter.map(|_| ())).or_empty_message();
     DescribeClientQuotasResponse::default()
         .with_error_code(error.code)
         .with_error_message(error.message)

@@ -246,6 +246,7 @@ fn broker_identity_configs(
             .with_read_only(true)
             .with_config_source(config_source_code(ConfigSource::StaticBroker))
             .with_config_type(STRING_CONFIG_TYPE)
+            .with_documentation(None)
     });
     described.into()
 }

@@ -24,7 +24,7 @@ use crate::logging::Logger;
 use crate::metadata::acls::Resource;
 use crate::metadata::batch_limit;
 use crate::metadata::cluster_name::{self, CLUSTER_NAME_CONFIG};
-use crate::metadata::config_defs::{CONFIG_DEFS, ConfigDef};
+use crate::metadata::config_defs::{CONFIG_DEFS, ConfigDef, is_static_in_kafka};
 use crate::metadata::configs::{ConfigChange, ConfigError, ConfigMap, TopicConfigs};
 use crate::metadata::group_configs::GroupConfigs;
 use crate::metadata::image::MetadataImage;
@@ -93,7 +93,7 @@ pub(crate) fn require_value<'a>(name: &str, value: Option<&'a str>) -> Result<&'
 pub(crate) struct ConfigAlteration<'a> {
     pub(crate) resource_type: i8,
     pub(crate) resource_name: &'a str,
-    /// Whether all other configs revert to their defaults.
+    /// Whether the request asks to reset all other configs. Those of brokers are never reset.
     pub(crate) resets_others: bool,
     /// The changes by config name, or an error if any is malformed.
     pub(crate) changes: Result<Vec<(&'a str, ConfigChange<'a>)>, ApiError>,
@@ -162,7 +162,8 @@ fn start_audit(call: &ApiCall, alteration: &ConfigAlteration<'_>) -> AuditedChan
     };
     let changes = alteration.changes.iter().flatten();
     let changes = changes.map(|(name, change)| describe_change(name, *change));
-    let others = alteration.resets_others.then(|| "all others=(default)".to_owned());
+    let resets_others = alteration.resets_others && alteration.resource_type != BROKER_RESOURCE;
+    let others = resets_others.then(|| "all others=(default)".to_owned());
     call.context.audit(resource, audit::list(changes.chain(others)))
 }
 
@@ -233,11 +234,11 @@ fn plan_alteration(
             authorizer.authorize_cluster()?;
             if !name.is_empty() {
                 validate_broker_id(node_id, name)?;
-                if alteration.resets_others {
-                    require_all_dynamic_configs(image, changes)?;
-                }
             }
-            plan_broker_configs(image, changes, alteration.resets_others)
+            if alteration.resets_others {
+                validate_broker_replacement(&image.broker_configs().dynamic_configs, changes)?;
+            }
+            plan_broker_configs(image, changes)
         }
         GROUP_RESOURCE => {
             authorize_group_resource(&authorizer, name)?;
@@ -264,19 +265,32 @@ fn plan_alteration(
     })
 }
 
-/// Checks that replacing one broker's configs resets none of the cluster's, such as the retention.
-/// In Kafka it would not, since the two are separate.
-fn require_all_dynamic_configs(
-    image: &MetadataImage,
+/// Checks that the legacy `AlterConfigs` changes no broker config that Kafka would keep.
+///
+/// Kafka has static, cluster-wide and per-broker values, and the request replaces only one of the
+/// last two sets. Here `current` stands for all three, so the request may reset nothing. It may
+/// omit or repeat a config that is static in Kafka, and that config keeps its value.
+fn validate_broker_replacement(
+    current: &ConfigMap,
     changes: &[(&str, ConfigChange<'_>)],
 ) -> Result<(), ApiError> {
-    let is_reset = |name: &&String| changes.iter().all(|(changed, _)| changed != name);
-    let Some(name) = image.broker_configs().dynamic_configs.keys().find(is_reset) else {
-        return Ok(());
+    let changed_static = changes.iter().find(|(name, change)| {
+        let old = current.get(*name).map(String::as_str);
+        is_static_in_kafka(name) && !matches!(*change, ConfigChange::Set(new) if old == Some(new))
+    });
+    let omitted_dynamic = current.keys().find(|name| {
+        !is_static_in_kafka(name) && changes.iter().all(|(changed, _)| *changed != name.as_str())
+    });
+    let reason = match (changed_static, omitted_dynamic) {
+        (Some((name, _)), _) => {
+            format!("AlterConfigs cannot change {name}: use IncrementalAlterConfigs")
+        }
+        (None, Some(name)) => format!(
+            "the request would reset {name} for the whole cluster: include it, or use \
+             IncrementalAlterConfigs"
+        ),
+        (None, None) => return Ok(()),
     };
-    let reason = format!(
-        "the request would reset {name} for the whole cluster: include it, or name no broker"
-    );
     Err(ApiError::new(ResponseError::InvalidRequest, reason))
 }
 
@@ -320,12 +334,8 @@ fn plan_group_configs(
 fn plan_broker_configs(
     image: &MetadataImage,
     changes: &[(&str, ConfigChange<'_>)],
-    resets_others: bool,
 ) -> Result<WriteBatch, ConfigError> {
     let mut configs = (**image.broker_configs()).clone();
-    if resets_others {
-        configs.dynamic_configs.clear();
-    }
     let mut batch = image.require_broker_configs_unchanged();
     for change in changes {
         match *change {

@@ -46,14 +46,12 @@ pub(crate) async fn handle(
 fn look_up(broker: &Broker, context: &RequestContext, key_type: i8, key: &StrBytes) -> Coordinator {
     let coordinator = Coordinator::default().with_key(key.clone());
     match find_coordinator(broker, context, key_type, key) {
-        Ok(node) => coordinator
-            .with_error_message(None)
-            .with_node_id(BrokerId(node.id))
-            .with_host(node.host)
-            .with_port(node.port),
+        Ok(node) => {
+            coordinator.with_node_id(BrokerId(node.id)).with_host(node.host).with_port(node.port)
+        }
         Err(LookupError { error, reason }) => coordinator
             .with_error_code(error.code())
-            .with_error_message(reason.map(StrBytes::from_static_str))
+            .with_error_message(Some(StrBytes::from_static_str(reason.unwrap_or_default())))
             .with_node_id(BrokerId(-1))
             .with_port(-1),
     }
@@ -64,7 +62,7 @@ fn unbatched_response(found: Coordinator, version: i16) -> FindCoordinatorRespon
     let response = response.with_error_code(found.error_code).with_node_id(found.node_id);
     let response = response.with_host(found.host).with_port(found.port);
     if version >= FIRST_VERSION_WITH_MESSAGE {
-        response.with_error_message(found.error_message)
+        response.with_error_message(found.error_message.filter(|message| !message.is_empty()))
     } else {
         response
     }

@@ -1,10 +1,10 @@
 //! `DeleteRecords`: deletes a partition's records before an offset. A record batch is deleted once
 //! all its records are. As in Kafka, the request is rejected if `cleanup.policy` is only `compact`.
 
+use std::collections::HashMap;
 use std::ops::Range;
 
 use kafka_protocol::error::ResponseError;
-use kafka_protocol::messages::delete_records_request::DeleteRecordsPartition;
 use kafka_protocol::messages::delete_records_response::{
     DeleteRecordsPartitionResult, DeleteRecordsTopicResult,
 };
@@ -29,16 +29,18 @@ pub(crate) async fn handle(
     let call = &call;
     let admin = &AdminOperation::start(call, request.timeout_ms).await?;
     let mut truncations = Vec::new();
+    let offsets_by_topic = last_offsets(&request);
     for topic in &request.topics {
+        let offsets = &offsets_by_topic[&topic.name];
         for partition in &topic.partitions {
+            let index = partition.partition_index;
+            let offset = offsets[&index];
             truncations.push(move || async move {
-                let index = partition.partition_index;
-                let offset = partition.offset;
                 let audit = call.context.audit(
                     Resource::Topic(&topic.name),
                     format_args!("partition={index}, offset={offset}"),
                 );
-                let deleted = truncate_partition(call, admin, &topic.name, partition).await;
+                let deleted = truncate_partition(call, admin, &topic.name, index, offset).await;
                 let limit =
                     deleted.as_ref().is_ok_and(Range::is_empty).then_some(RateLimit::Strict);
                 audit.with_rate_limit(limit).finish(write::error_code(&deleted));
@@ -65,14 +67,25 @@ pub(crate) async fn handle(
     Ok(DeleteRecordsResponse::default().with_topics(topics.collect()))
 }
 
+/// Returns the offset for every partition of a request. As in Kafka, the last entry of a repeated
+/// partition counts.
+fn last_offsets(request: &DeleteRecordsRequest) -> HashMap<TopicName, HashMap<i32, i64>> {
+    let mut offsets = HashMap::<_, HashMap<_, _>>::new();
+    for topic in &request.topics {
+        let entries = topic.partitions.iter().map(|entry| (entry.partition_index, entry.offset));
+        offsets.entry(topic.name.clone()).or_default().extend(entries);
+    }
+    offsets
+}
+
 /// Truncates a partition, and returns its log start offsets before and after.
 async fn truncate_partition(
     call: &ApiCall,
     admin: &AdminOperation<'_>,
     topic: &TopicName,
-    requested: &DeleteRecordsPartition,
+    index: i32,
+    offset: i64,
 ) -> Result<Range<Offset>, ApiError> {
-    let index = requested.partition_index;
     let context = call.context.clone();
     let name = topic.clone();
     let found = call.server.broker.read_local(move |broker| {
@@ -83,11 +96,7 @@ async fn truncate_partition(
 
     let old_start = bounds.map_or(0, |bounds| bounds.start_offset);
     let end = bounds.map_or(0, |bounds| bounds.next_offset);
-    let before = if requested.offset == HIGH_WATERMARK {
-        Some(end)
-    } else {
-        u64::try_from(requested.offset).ok()
-    };
+    let before = if offset == HIGH_WATERMARK { Some(end) } else { u64::try_from(offset).ok() };
     let before = before.filter(|before| *before <= end);
     let before = before.ok_or_else(|| ApiError::from(ResponseError::OffsetOutOfRange))?;
 

@@ -56,7 +56,7 @@ pub(crate) async fn handle(
         }
         results.extend(bindings.iter().map(|binding| {
             let result = binding.as_ref().and(created.as_ref()).copied().map_err(Clone::clone);
-            let error = ErrorFields::from(result);
+            let error = ErrorFields::from(result).or_empty_message();
             AclCreationResult::default()
                 .with_error_code(error.code)
                 .with_error_message(error.message)

@@ -30,6 +30,10 @@ const MAX_DELETED_BINDINGS: usize = 2_000;
 /// A binding counts once more toward that limit for each multiple of this size, in bytes.
 const BINDING_BYTES: usize = 512;
 
+/// Kafka's code `UNKNOWN`, which a filter has if its client left a field unset. As in Kafka, it
+/// fails the whole request, whereas any other invalid code fails only its filter.
+const UNSET_CODE: i8 = 0;
+
 /// What a write batch deletes.
 struct Deletion {
     /// The result of each filter.
@@ -78,12 +82,19 @@ fn plan_deletion(
 ) -> Result<(WriteBatch, Deletion), ApiError> {
     authorize_acl_request(&context.authorizer(image))?;
     check_change_count(filters.len())?;
+    let has_unset_code = |filter: &AclBindingFilter| {
+        [filter.resource_type, filter.pattern_type, filter.operation, filter.permission]
+            .contains(&UNSET_CODE)
+    };
+    if filters.iter().any(has_unset_code) {
+        return Err(ApiError::new(ResponseError::InvalidRequest, "a filter has the code UNKNOWN"));
+    }
 
     let mut batch = size_limited_write_batch();
     let mut deleted = BTreeSet::new();
     let mut match_count = 0;
     let results = filters.iter().map(|filter| {
-        let result = DeleteAclsFilterResult::default();
+        let result = DeleteAclsFilterResult::default().with_error_message(None);
         if filter.has_unknown_code() {
             return result
                 .with_error_code(ResponseError::InvalidRequest.code())
@@ -132,6 +143,7 @@ fn to_acl_filter(requested: &DeleteAclsFilter) -> AclBindingFilter {
 
 fn to_matching_acl(AclBinding { resources, entry }: &AclBinding) -> DeleteAclsMatchingAcl {
     DeleteAclsMatchingAcl::default()
+        .with_error_message(None)
         .with_resource_type(resources.resource as i8)
         .with_pattern_type(resources.pattern as i8)
         .with_resource_name(to_wire_string(&resources.name))

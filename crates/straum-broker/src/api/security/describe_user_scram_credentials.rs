@@ -24,7 +24,9 @@ pub(crate) fn handle(
     context: &RequestContext,
 ) -> DescribeUserScramCredentialsResponse {
     if let Err(error) = context.authorizer(view.image).authorize_cluster() {
-        return DescribeUserScramCredentialsResponse::default().with_error_code(error.code());
+        return DescribeUserScramCredentialsResponse::default()
+            .with_error_code(error.code())
+            .with_error_message(None);
     }
     let users = view.image.users();
     let mut requested = BTreeMap::<StrBytes, usize>::new();
@@ -66,7 +68,7 @@ fn describe_user(
         Ok(())
     };
     let infos = if outcome.is_ok() { infos } else { Vec::new() };
-    let error = ErrorFields::from(outcome);
+    let error = ErrorFields::from(outcome).or_empty_message();
     let result = result.with_user(to_wire_string(user)).with_credential_infos(infos);
     result.with_error_code(error.code).with_error_message(error.message)
 }

@@ -37,9 +37,18 @@ pub(crate) async fn handle(
 
     let mut deletions = Vec::new();
     let is_duplicate = |name: &TopicName| duplicates.contains(name);
-    for topic in requested.iter().filter(|topic| !topic.name.as_ref().is_some_and(is_duplicate)) {
-        let first_id = resolve_id(call, topic);
+    let resolved: Vec<_> = requested
+        .iter()
+        .filter(|topic| !topic.name.as_ref().is_some_and(is_duplicate))
+        .map(|topic| (topic, resolve_id(call, topic)))
+        .collect();
+    let duplicate_ids = find_duplicates(resolved.iter().filter_map(|(_, id)| *id));
+    for (topic, first_id) in resolved {
+        let has_duplicate_id = first_id.is_some_and(|id| duplicate_ids.contains(&id));
         deletions.push(move || async move {
+            if has_duplicate_id {
+                return error_result(topic, ResponseError::InvalidRequest);
+            }
             let charge = quota.for_topic();
             let audit = start_audit(call, &call.server.broker.image(), topic);
             let deleted = admin

@@ -99,6 +99,31 @@ fn cluster_is_upgraded_broker_by_broker_under_load() {
 }
 
 #[test]
+fn version_is_not_raised_by_a_downgrade_or_a_superseded_update() {
+    Simulation::run_on_each_journal(2, |simulation| {
+        for port in [1, 2] {
+            simulation.stop(port);
+            start(simulation, port, NEW);
+            simulation.advance(Duration::from_secs(20));
+        }
+        let update_to =
+            |level: u16| update_feature_request(ClusterVersion::FEATURE, level.cast_signed());
+        // Unknown, safe downgrade and unsafe downgrade.
+        for upgrade_type in [0, 2, 3] {
+            let mut request = update_to(NEW);
+            request.feature_updates[0].upgrade_type = upgrade_type;
+            let response = simulation.call(1, request, 2).unwrap();
+            assert_eq!(response.error_code, InvalidUpdateVersion.code());
+        }
+        let mut superseded = update_to(NEW);
+        superseded.feature_updates.extend(update_to(OLD).feature_updates);
+        assert_eq!(simulation.call(1, superseded, 2).unwrap().error_code, 0);
+        assert_eq!(version(simulation, 1), OLD);
+        assert_eq!(set_version(simulation, 1, NEW), None);
+    });
+}
+
+#[test]
 fn old_broker_that_misses_the_upgrade_stops() {
     Simulation::run_on_each_journal(2, |simulation| {
         simulation.exits = Some(BTreeMap::new());
