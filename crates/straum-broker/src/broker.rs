@@ -49,6 +49,7 @@ use crate::cluster::history::JournalError;
 use crate::cluster::journal::ClusterJournal;
 use crate::cluster::membership::{DuplicateAddress, Membership, registered_cluster_versions};
 use crate::groups::coordinator::{GroupCoordinator, LoadedShard};
+use crate::groups::share_members::ShareMembers;
 use crate::limits::allotments::MemoryAllotments;
 use crate::metadata::acls::AclOptions;
 use crate::metadata::clients::Client;
@@ -219,6 +220,8 @@ pub struct Broker {
     /// Invariant: the image of everything that the engine has applied, whenever a job runs.
     image: Arc<MetadataImage>,
     coordinator: GroupCoordinator,
+    /// Up to date whenever `image` is.
+    share_members: ShareMembers,
     admission: Admission,
     /// In a `RefCell` because a read may park a fetch, which changes no durable state.
     delayed_fetches: RefCell<DelayedFetches>,
@@ -344,6 +347,7 @@ impl Broker {
         Ok(Self {
             service_history: ServiceHistory::default(),
             image: MetadataImage::load(journal.engine(), options.acl_options.clone())?,
+            share_members: ShareMembers::load(journal.engine()),
             journal,
             coordinator: GroupCoordinator::new(options.memory.groups_bytes),
             admission: Admission::default(),
@@ -483,6 +487,11 @@ impl Broker {
     pub fn node_id(&self) -> i32 {
         let standalone_id = self.options.node_id.unwrap_or(Node::STANDALONE_ID);
         self.membership().map_or(standalone_id, Membership::node_id)
+    }
+
+    /// Returns the members of all share groups, whichever broker coordinates them.
+    pub(crate) fn share_members(&self) -> &ShareMembers {
+        &self.share_members
     }
 
     fn standalone_node(&self, client: &Client) -> Node {
@@ -651,6 +660,7 @@ impl Broker {
             let previous = topic.map(|topic| (topic.id, Arc::clone(&topic.logs)));
             let updated = MetadataImage::update(&mut self.image, self.journal.engine(), register);
             self.failure = self.failure.take().or(updated.err());
+            self.share_members.update(self.journal.engine(), register);
             // A fetch that waits for a deleted topic would otherwise wait until its timeout.
             if let Some((id, logs)) = previous
                 && self.image.topic_by_id(id).is_none()

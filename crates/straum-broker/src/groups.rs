@@ -16,6 +16,7 @@ pub mod partitions;
 pub mod planner;
 mod rebalance_log;
 pub mod share;
+pub(crate) mod share_members;
 pub mod stored;
 mod table;
 mod work;

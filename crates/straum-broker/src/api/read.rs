@@ -12,6 +12,7 @@ use crate::api::call::{ApiCall, CloseConnection, HandlerFuture, RequestContext};
 use crate::api::error_codes::ResponseBody;
 use crate::broker::Broker;
 use crate::broker::work::run_in_slot;
+use crate::groups::share_members::Anchors;
 use crate::limits::memory::RequestMemory;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::Node;
@@ -31,6 +32,8 @@ pub(crate) struct ClusterView<'a> {
     pub(crate) nodes: &'a [Node],
     /// The id of this broker.
     pub(crate) node_id: i32,
+    /// What determines the client's home broker, if it is a share consumer.
+    pub(crate) anchors: &'a Anchors,
 }
 
 /// A request asks for more than the largest response can hold.
@@ -168,12 +171,13 @@ impl ApiCall {
     ) -> Result<A, CloseConnection> {
         let build = Arc::new(build);
         self.retry_until_room(|| async {
-            let LiveBrokers { nodes, node_id } = self.live_brokers().await?;
+            let LiveBrokers { nodes, node_id, anchors } = self.live_brokers().await?;
             let build = Arc::clone(&build);
             let context = self.context.clone();
             let server = Arc::clone(&self.server);
             let work = self.run_in_slot(move || {
-                let view = ClusterView { image: &server.broker.image(), nodes: &nodes, node_id };
+                let image = &server.broker.image();
+                let view = ClusterView { image, nodes: &nodes, node_id, anchors: &anchors };
                 build(&view, &context).map(|response| context.keep_response(response))
             });
             Ok(work.await??)
@@ -199,9 +203,11 @@ impl ApiCall {
     /// Returns [`CloseConnection`] if the broker has stopped.
     pub(super) async fn live_brokers(&self) -> Result<LiveBrokers, CloseConnection> {
         let client = Arc::clone(&self.context.client);
+        let client_id = self.context.client_id.clone();
         let read = move |broker: &Broker| LiveBrokers {
             nodes: broker.live_nodes(&client),
             node_id: broker.node_id(),
+            anchors: broker.share_members().anchors(&client.principal, &client_id),
         };
         Ok(self.server.broker.read_local(read).await?)
     }
@@ -223,4 +229,6 @@ pub(super) struct LiveBrokers {
     pub(super) nodes: Vec<Node>,
     /// The id of this broker.
     pub(super) node_id: i32,
+    /// What determines the client's home broker, if it is a share consumer.
+    pub(super) anchors: Anchors,
 }

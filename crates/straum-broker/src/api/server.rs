@@ -100,7 +100,7 @@ impl ServerState {
         self.is_stopping.send_replace(true);
         let clients = async {
             self.limits.connections.wait_until_closed().await;
-            self.share_sessions.wait_until_released().await;
+            self.share_sessions.shut_down().await;
         };
         let leave = async {
             let deregistered = timeout(SHUTDOWN_TIMEOUT, self.broker.leave_cluster()).await;

@@ -182,7 +182,7 @@ impl MemberInfo {
         out
     }
 
-    fn decode(value: &[u8]) -> Option<Self> {
+    pub(super) fn decode(value: &[u8]) -> Option<Self> {
         let mut reader = Reader(value);
         let protocol = |reader: &mut Reader<'_>| {
             Some(Protocol { name: reader.string()?, metadata: reader.bytes()? })

@@ -60,6 +60,11 @@ pub(super) fn scan<'a>(
     registers.map(move |(name, _, first)| (name, reassemble(engine, name, first)))
 }
 
+/// Returns the value with this name.
+pub(super) fn read<'a>(engine: &'a Engine, name: &str) -> Option<Cow<'a, [u8]>> {
+    engine.register(name).map(|(_, first)| reassemble(engine, name, first))
+}
+
 fn reassemble<'a>(engine: &'a Engine, name: &str, first: &'a [u8]) -> Cow<'a, [u8]> {
     let mut value = Cow::Borrowed(first);
     let mut last = first;

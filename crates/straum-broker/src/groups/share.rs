@@ -2,6 +2,8 @@
 //! that it subscribes to, so nothing is revoked and there is no rebalance. The state of records is
 //! not here but in the engine, and fetches do not depend on membership.
 
+use std::sync::Arc;
+
 use bytes::BufMut;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::share_group_describe_response::{self as described, DescribedGroup};
@@ -14,6 +16,7 @@ use straum_engine::{Engine, RegisterVersion};
 use straum_protocol::acl::Operation;
 use straum_protocol::batch::StaticApiError;
 use straum_protocol::convert::lossless_cast;
+use uuid::Uuid;
 
 use super::member::{Member, MemberInfo, MemberState, Members, Upserted, subscribed_topic_names};
 use super::memory::{Allowance, allocated_bytes};
@@ -78,6 +81,12 @@ impl MemberState for ShareState {
     fn memory_bytes(&self) -> usize {
         assignment_bytes(&self.assigned)
     }
+}
+
+/// Returns the topics in the register of a member's assignment, or `None` if it is malformed.
+pub(super) fn stored_topic_ids(assignment: &[u8], info: &MemberInfo) -> Option<Arc<[Uuid]>> {
+    let state = ShareState::decode(assignment, info, 0)?;
+    Some(state.assigned.ranges().iter().map(|range| range.topic).collect())
 }
 
 /// Returns the memory of an assignment, here and in its register.

@@ -9,7 +9,7 @@
 //! | Version | Since | What it adds |
 //! |---|---|---|
 //! | 1 | 0.2.0 | |
-//! | 2 | 0.3.0 | Entries that request a segment; Poly1305 between brokers; data tables |
+//! | 2 | 0.3.0 | Entries that request a segment; Poly1305 between brokers; data tables; home brokers |
 
 use straum_engine::{Engine, RegisterVersion};
 
@@ -91,6 +91,12 @@ impl ClusterVersion {
 
     /// Returns whether all brokers can read records from the data tables of a database.
     pub(crate) fn has_data_tables(self) -> bool {
+        self.level >= 2
+    }
+
+    /// Returns whether all brokers name the same home broker to a share consumer. A consumer whose
+    /// leaders depend on the broker that it asks would discard its acknowledgements.
+    pub(crate) fn has_home_brokers(self) -> bool {
         self.level >= 2
     }
 

@@ -192,6 +192,11 @@ pub(crate) fn leader_weight(id: i32, topic: &Topic, partition: i32) -> u64 {
     SipHasher13::new().hash(&key)
 }
 
+/// Returns the node id of a partition's leader, or `None` if there are no nodes.
+pub(crate) fn leader(nodes: &[Node], topic: &Topic, partition: i32) -> Option<i32> {
+    nodes.iter().map(|node| node.id).max_by_key(|id| leader_weight(*id, topic, partition))
+}
+
 /// The live brokers of a cluster, which determine each partition's leader.
 #[derive(Debug)]
 pub(crate) struct LeaderHints {

@@ -3,6 +3,7 @@
 //! is nothing to acquire, the acknowledgements are written at once and the request then waits.
 
 mod messages;
+mod redirect;
 pub(crate) mod selection;
 pub(crate) mod sessions;
 pub(crate) mod start_offsets;
@@ -478,6 +479,7 @@ impl<'a> Exchange<'a> {
         }
 
         let served = self.serve(limits).await;
+        self.session.record_use(call);
         if self.request.epoch == FINAL_EPOCH {
             // A task of its own completes the release even if the connection closes.
             tokio::spawn(call.server.share_sessions.close(&self.session)).await.ok();
@@ -513,6 +515,7 @@ impl<'a> Exchange<'a> {
         if self.request.partitions.values().any(Vec::is_empty) {
             self.initialize().await?;
         }
+        self.redirect_if_misdirected().await?;
 
         let image = call.server.broker.image();
         let settings = image.group_settings(&self.request.group).share;
@@ -536,6 +539,22 @@ impl<'a> Exchange<'a> {
                 }
                 Some(parsed) => _ = self.acknowledgements.insert(id, parsed),
             }
+        }
+        Ok(())
+    }
+
+    /// Fails all partitions if the client should fetch them from its home broker. Its
+    /// acknowledgements are written anyway.
+    async fn redirect_if_misdirected(&mut self) -> Result<(), CloseConnection> {
+        if self.partitions.is_empty() || self.session.is_route_confirmed() {
+            return Ok(());
+        }
+        if !Box::pin(redirect::is_misdirected(self.call, &self.partitions)).await? {
+            self.session.confirm_route();
+            return Ok(());
+        }
+        for id in mem::take(&mut self.partitions) {
+            self.partition(id).fetch_error_code = ResponseError::NotLeaderOrFollower.code();
         }
         Ok(())
     }

@@ -26,7 +26,6 @@ use crate::auth::authorizer::Authorizer;
 use crate::metadata::acls::Resource;
 use crate::metadata::configs::TopicConfigs;
 use crate::metadata::image::MetadataImage;
-use crate::metadata::nodes::Node;
 use crate::metadata::topics::{self, ReplicaPlacement, Topic, is_valid_name};
 
 /// Kafka's value for authorized operations that were not requested.
@@ -81,14 +80,14 @@ fn needs_barrier(call: &ApiCall, request: &MetadataRequest, image: &MetadataImag
 }
 
 fn build_response(
-    ClusterView { image, nodes, node_id }: &ClusterView<'_>,
+    view @ ClusterView { image, nodes, node_id, .. }: &ClusterView<'_>,
     context: &RequestContext,
     request: &MetadataRequest,
     creation_errors: &HashMap<TopicName, ResponseError>,
 ) -> Result<MetadataResponse, ResponseTooLarge> {
     let authorizer = context.authorizer(image);
     let look_up = |requested: &MetadataRequestTopic| match find_topic(&authorizer, requested) {
-        Ok(topic) => describe_topic(nodes, topic),
+        Ok(topic) => describe_topic(view, topic),
         Err(error) => {
             let error = requested
                 .name
@@ -105,7 +104,7 @@ fn build_response(
 
     let mut topics: Vec<_> = match &request.topics {
         Some(requested) => context.collect_entries(requested.iter().map(look_up))?,
-        None => authorizer.topics_from("").map(|topic| describe_topic(nodes, topic)).collect(),
+        None => authorizer.topics_from("").map(|topic| describe_topic(view, topic)).collect(),
     };
     for topic in topics.iter_mut().filter(|_| request.include_topic_authorized_operations) {
         if let Some(name) = &topic.name
@@ -230,9 +229,22 @@ fn find_topic<'a>(
         .map_or_else(|| authorizer.topic_by_id(requested.topic_id), |name| authorizer.topic(name))
 }
 
-fn describe_topic(nodes: &[Node], topic: &Topic) -> MetadataResponseTopic {
+/// Makes a broker the first of a partition's replicas, without changing their number.
+fn make_leader(replicas: &mut [BrokerId], leader: BrokerId) {
+    if let Some(position) = replicas.iter().position(|id| *id == leader) {
+        replicas.swap(0, position);
+    } else if let Some(first) = replicas.first_mut() {
+        *first = leader;
+    }
+}
+
+fn describe_topic(view: &ClusterView<'_>, topic: &Topic) -> MetadataResponseTopic {
+    let home_broker = view.anchors.home_broker(topic.id, view.image, view.nodes);
     let partition = |(partition, _)| {
-        let replicas = replica_ids(nodes, topic, partition);
+        let mut replicas = replica_ids(view.nodes, topic, partition);
+        if let Some(id) = home_broker {
+            make_leader(&mut replicas, BrokerId(id));
+        }
         MetadataResponsePartition::default()
             .with_partition_index(partition)
             .with_leader_id(replicas.first().copied().unwrap_or(BrokerId(-1)))

@@ -6,8 +6,9 @@ use std::iter::zip;
 use std::ops::Range;
 
 use bytes::{Buf, Bytes, BytesMut};
+use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::share_fetch_request::AcknowledgementBatch;
-use kafka_protocol::messages::share_fetch_response::AcquiredRecords;
+use kafka_protocol::messages::share_fetch_response::{AcquiredRecords, LeaderIdAndEpoch};
 use kafka_protocol::messages::{
     ApiKey, ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareFetchRequest,
     ShareFetchResponse, share_acknowledge_response, share_fetch_response,
@@ -19,10 +20,14 @@ use uuid::Uuid;
 use crate::api::call::{ApiCall, CloseConnection, FramePart, ResponseFramer, ResponseResult};
 use crate::api::error_codes::ResponseErrors;
 use crate::api::records::fetch::put_compact_length;
+use crate::api::wire::NO_LEADER_EPOCH;
 use crate::groups::copy_str;
 
 /// The `ShareAcquireMode` in which `MaxRecords` is exact (KIP-1206).
 const RECORD_LIMIT: i8 = 1;
+
+/// The id of a leader that a response does not name.
+const NO_LEADER: i32 = -1;
 
 /// A topic id and a partition index.
 pub(super) type PartitionId = (Uuid, i32);
@@ -208,7 +213,13 @@ impl ShareResponse {
                 .with_delivery_count(delivery_count.cast_signed())
         };
         let to_partition = |index, partition: &PartitionResponse| {
+            let mut leader = LeaderIdAndEpoch::default();
+            if partition.fetch_error_code == ResponseError::NotLeaderOrFollower.code() {
+                // Clients ignore a leader without a higher epoch. Without one, they ask for metadata.
+                leader = leader.with_leader_id(NO_LEADER).with_leader_epoch(NO_LEADER_EPOCH);
+            }
             share_fetch_response::PartitionData::default()
+                .with_current_leader(leader)
                 .with_partition_index(index)
                 .with_error_code(partition.fetch_error_code)
                 .with_acknowledge_error_code(partition.acknowledge_error_code)

@@ -1,10 +1,16 @@
 //! Share sessions. A session lives in the memory of one broker, and belongs to the connection that
 //! opened it. Its id is what holds locks, so closing it releases them.
+//!
+//! A connection that closes usually means that its consumer has died. During a long job, however,
+//! the connection is idle, and clients, load balancers and the broker all close idle connections.
+//! Such a session is only *detached*: it lasts while its member sends heartbeats, and passes to the
+//! connection of its next request.
 
 use std::collections::{BTreeMap, HashMap};
 use std::mem;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{join_all, maybe_done};
@@ -13,7 +19,8 @@ use kafka_protocol::protocol::StrBytes;
 use straum_engine::{Command, LockSelector, ShareAction, ShareCommand, WriteBatch, partition_log};
 use straum_protocol::convert::lossless_cast;
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SetOnce, watch};
+use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use super::messages::{PartitionId, ShareRequest};
@@ -47,6 +54,13 @@ const SMALL_SESSION_BYTES: usize = 8 * 1024;
 /// Clients open one session per connection. The limit keeps one connection from taking all of
 /// the broker's sessions.
 const MAX_SESSIONS_PER_CONNECTION: usize = 8;
+
+/// How long a connection must not have used a session for the session to outlive it. Of the
+/// clients, franz-go closes idle connections first, after 30 seconds.
+const MIN_IDLE_TIME: Duration = Duration::from_secs(20);
+
+/// The interval between checks that the member of a detached session is still in its group.
+const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The number of partitions whose locks one write releases.
 const MAX_RELEASES_PER_WRITE: usize = 100;
@@ -87,6 +101,8 @@ pub(in crate::api) struct ShareSessions {
     opened_count: AtomicUsize,
     /// Has a receiver for each session, until it is closed and its release has been tried.
     unreleased: watch::Sender<()>,
+    /// Set when the broker shuts down, which ends the detached sessions.
+    stopping: SetOnce<()>,
     /// The limit on the memory of all sessions, in bytes.
     memory: Arc<Semaphore>,
     /// [`MAX_RELEASING_BYTES`] permits.
@@ -105,21 +121,37 @@ pub(super) struct ShareSession {
     /// What the last fetch that a quota admitted was charged, in bytes.
     pub(super) last_charged_bytes: AtomicU64,
     key: SessionKey,
-    /// The connection that opened the session.
-    connection: Weak<ConnectionState>,
     user_hash: u64,
     state: Mutex<SessionState>,
     _unreleased: watch::Receiver<()>,
 }
 
+/// The connection that a session belongs to.
+#[derive(Debug)]
+struct Owner {
+    connection: Weak<ConnectionState>,
+    /// When the connection last began or finished a request of the session.
+    used_at: Instant,
+}
+
+impl Owner {
+    fn of(call: &ApiCall) -> Self {
+        Self { connection: Arc::downgrade(&call.context.connection_state), used_at: Instant::now() }
+    }
+}
+
 #[derive(Debug, Default)]
 struct SessionState {
+    /// `None` while the session is detached, and once it is closed.
+    owner: Option<Owner>,
     /// The epoch of the next request.
     next_epoch: i32,
     partitions: BTreeMap<PartitionId, SessionPartition>,
     /// Selects the first partition of the next fetch. Only a fetch that acquires records advances
     /// it: if other requests did, they could take the same partitions' turns every time.
     rotation: usize,
+    /// Whether this broker has agreed to serve the partitions, since the last one was added.
+    is_route_confirmed: bool,
     is_closed: bool,
     /// Whether the broker is about to close the session, because the session cannot grow, or
     /// because the broker has closed its connection.
@@ -148,14 +180,13 @@ pub(crate) struct ShareConnection {
     opened: Mutex<Vec<Weak<ShareSession>>>,
 }
 
-/// Closes the share sessions that the connection has opened.
+/// Closes or detaches the connection's share sessions.
 impl Drop for ConnectionState {
     fn drop(&mut self) {
         let Some(registry) = self.share_sessions.registry.get() else { return };
         let is_closed_by_broker = self.closed_by_broker.load(Ordering::Relaxed);
         for session in lock(&self.share_sessions.opened).iter().filter_map(Weak::upgrade) {
-            lock(&session.state).is_closed_by_broker |= is_closed_by_broker;
-            registry.close_in_background(&session);
+            registry.on_disconnect(session, is_closed_by_broker);
         }
     }
 }
@@ -168,6 +199,7 @@ impl ShareSessions {
             sessions: Mutex::default(),
             opened_count: AtomicUsize::new(0),
             unreleased: watch::Sender::default(),
+            stopping: SetOnce::new(),
             memory,
             releasing,
             broker,
@@ -211,8 +243,10 @@ impl ShareSessions {
         session.map_or(0, |session| session.partition_count())
     }
 
-    /// Resolves when every session has ended, and the write that releases its locks is complete.
-    pub(in crate::api) async fn wait_until_released(&self) {
+    /// Ends the detached sessions. Resolves when every session has ended, and the write that
+    /// releases its locks is complete.
+    pub(in crate::api) async fn shut_down(&self) {
+        self.stopping.set(()).ok();
         self.unreleased.closed().await;
     }
 
@@ -240,12 +274,32 @@ impl ShareSessions {
         let bytes = SESSION_BYTES + request.group.len() + state.partitions.len() * PARTITION_BYTES;
         let has_memory = request.epoch == FINAL_EPOCH || self.reserve(&mut state, bytes);
         state.is_closed_by_broker |= !has_memory;
+        let was_detached = state.owner.is_none();
+        state.owner.get_or_insert_with(|| Owner::of(call));
         drop(state);
+        session.record_use(call);
+        if was_detached {
+            self.sessions_of_connection(call).push(Arc::downgrade(&session));
+        }
         if !has_memory {
             self.close_in_background(&session);
             return Err(ResponseError::ShareSessionLimitReached);
         }
         Ok(session)
+    }
+
+    /// Returns the open sessions that belong to the connection of a request.
+    fn sessions_of_connection<'a>(
+        self: &Arc<Self>,
+        call: &'a ApiCall,
+    ) -> MutexGuard<'a, Vec<Weak<ShareSession>>> {
+        let connection = &call.context.connection_state.share_sessions;
+        connection.registry.get_or_init(|| Arc::clone(self));
+        let mut opened = lock(&connection.opened);
+        opened.retain(|session| {
+            session.upgrade().is_some_and(|session| !lock(&session.state).is_closed)
+        });
+        opened
     }
 
     /// Opens a session. If the member already has a session on this connection, the member keeps
@@ -256,12 +310,7 @@ impl ShareSessions {
         key: SessionKey,
         max_sessions: usize,
     ) -> Result<Arc<ShareSession>, ResponseError> {
-        let connection = &call.context.connection_state.share_sessions;
-        connection.registry.get_or_init(|| Arc::clone(self));
-        let mut opened = lock(&connection.opened);
-        opened.retain(|session| {
-            session.upgrade().is_some_and(|session| !lock(&session.state).is_closed)
-        });
+        let mut opened = self.sessions_of_connection(call);
         if let Some(session) = opened.iter().filter_map(Weak::upgrade).find(|open| open.key == key)
         {
             return Ok(session);
@@ -275,14 +324,14 @@ impl ShareSessions {
         }
 
         let rotation = self.opened_count.fetch_add(1, Ordering::Relaxed);
-        let state = Mutex::new(SessionState { rotation, ..SessionState::default() });
+        let owner = Some(Owner::of(call));
+        let state = Mutex::new(SessionState { owner, rotation, ..SessionState::default() });
         let (high, low) = Uuid::new_v4().as_u64_pair(); // Each half has a few fixed bits.
         let session = Arc::new(ShareSession {
             id: high ^ low,
             acknowledging: Arc::default(),
             last_charged_bytes: AtomicU64::new(0),
             key: key.clone(),
-            connection: Arc::downgrade(&call.context.connection_state),
             user_hash: call.scope.user_hash,
             state,
             _unreleased: self.unreleased.subscribe(),
@@ -295,6 +344,39 @@ impl ShareSessions {
             self.close_in_background(&replaced);
         }
         Ok(session)
+    }
+
+    fn on_disconnect(self: &Arc<Self>, session: Arc<ShareSession>, is_closed_by_broker: bool) {
+        let mut state = lock(&session.state);
+        let idle_owner = state.owner.take_if(|owner| owner.used_at.elapsed() >= MIN_IDLE_TIME);
+        state.is_closed_by_broker |= is_closed_by_broker && idle_owner.is_none();
+        drop(state);
+        match (idle_owner, Handle::try_current()) {
+            (Some(_), Ok(runtime)) => _ = runtime.spawn(Arc::clone(self).watch_detached(session)),
+            _ => self.close_in_background(&session),
+        }
+    }
+
+    /// Closes a session if its member leaves or the broker stops while the session is detached.
+    async fn watch_detached(self: Arc<Self>, session: Arc<ShareSession>) {
+        let wait_while_member = async {
+            while session.is_detached() && self.is_member(session.key.clone()).await {
+                sleep(MEMBERSHIP_CHECK_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            () = wait_while_member => {}
+            _ = self.stopping.wait() => {}
+        }
+        if session.is_detached() {
+            self.close(&session).await;
+        }
+    }
+
+    async fn is_member(&self, key: SessionKey) -> bool {
+        let read = move |broker: &Broker| broker.share_members().contains(&key.group, &key.member);
+        // A broker that cannot tell could not release the locks either.
+        self.broker.read_local(read).await.unwrap_or(true)
     }
 
     fn close_in_background(&self, session: &Arc<ShareSession>) {
@@ -315,10 +397,10 @@ impl ShareSessions {
         drop(sessions);
 
         let closed = SessionState { is_closed: true, ..SessionState::default() };
-        let SessionState { partitions, memory, is_closed_by_broker, .. } =
+        let SessionState { owner, partitions, memory, is_closed_by_broker, .. } =
             mem::replace(&mut *lock(&session.state), closed);
         // The member may reconnect while a job of its old connection still runs.
-        let connection = session.connection.upgrade();
+        let connection = owner.and_then(|owner| owner.connection.upgrade());
         let is_closed_by_broker = is_closed_by_broker
             || connection.is_some_and(|state| state.closed_by_broker.load(Ordering::Relaxed));
 
@@ -367,7 +449,9 @@ impl SessionState {
         self.next_epoch = request.epoch.checked_add(1).unwrap_or(1);
         if request.limits.is_some() {
             for id in request.partitions.keys() {
-                self.partitions.entry(*id).or_default().is_fetched = true;
+                let partition = self.partitions.entry(*id).or_default();
+                self.is_route_confirmed &= partition.is_fetched;
+                partition.is_fetched = true;
             }
         }
         for id in &request.forgotten {
@@ -397,6 +481,21 @@ impl SessionPartition {
 }
 
 impl ShareSession {
+    fn is_detached(&self) -> bool {
+        let state = lock(&self.state);
+        state.owner.is_none() && !state.is_closed
+    }
+
+    /// Records that the session's connection is not idle, if the request has come from there.
+    pub(super) fn record_use(&self, call: &ApiCall) {
+        let connection = Arc::as_ptr(&call.context.connection_state);
+        if let Some(owner) = &mut lock(&self.state).owner
+            && owner.connection.as_ptr() == connection
+        {
+            owner.used_at = Instant::now();
+        }
+    }
+
     pub(super) fn partition_count(&self) -> usize {
         lock(&self.state).partitions.len()
     }
@@ -404,6 +503,14 @@ impl ShareSession {
     /// Returns up to `limit` partitions for the next fetch. Each takes its turn at being the first.
     pub(super) fn next_partitions(&self, limit: usize) -> Vec<PartitionId> {
         lock(&self.state).next_partitions(limit)
+    }
+
+    pub(super) fn is_route_confirmed(&self) -> bool {
+        lock(&self.state).is_route_confirmed
+    }
+
+    pub(super) fn confirm_route(&self) {
+        lock(&self.state).is_route_confirmed = true;
     }
 
     /// Lets the next partition go first from now on.
