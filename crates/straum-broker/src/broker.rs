@@ -11,6 +11,7 @@ mod admission;
 pub mod cluster_loop;
 pub mod coordination;
 pub mod delayed_fetches;
+pub(crate) mod delayed_share_fetches;
 pub mod handle;
 pub mod health;
 pub mod jobs;

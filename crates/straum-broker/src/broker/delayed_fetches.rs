@@ -7,6 +7,8 @@ use std::sync::{Arc, Weak};
 
 use tokio::sync::Notify;
 
+use super::delayed_share_fetches::{DelayedShareFetch, DelayedShareFetches};
+
 /// Completed fetches are purged when the wait lists hold this many entries, or twice as many as
 /// after the last purge.
 const MIN_PURGE_THRESHOLD: usize = 4_096;
@@ -43,18 +45,14 @@ impl DelayedFetch {
     }
 }
 
-/// Returns the name under which share fetches wait for records of a log to be released or finished.
-fn share_wait_list(log: &str) -> String {
-    format!("{log}\0shares")
-}
-
 /// All delayed fetches, by log name.
 #[derive(Debug, Default)]
 pub struct DelayedFetches {
     logs: HashMap<Box<str>, Vec<Weak<DelayedFetch>>>,
-    /// The number of entries that were added to `logs` since the last purge.
+    shares: DelayedShareFetches,
+    /// The number of entries that were added to the wait lists since the last purge.
     added: usize,
-    /// The number of entries that the last purge left in `logs`.
+    /// The number of entries that the last purge left in the wait lists.
     retained: usize,
     /// The fetches to wake unconditionally after the next fsync.
     wake_on_next_sync: Vec<Weak<DelayedFetch>>,
@@ -75,9 +73,7 @@ impl DelayedFetches {
         if has_unsynced {
             return self.wake_on_next_sync.push(Arc::downgrade(fetch));
         }
-        if self.added >= self.retained.max(MIN_PURGE_THRESHOLD) {
-            self.purge_completed();
-        }
+        self.purge_if_due();
         for log in logs {
             self.added += 1;
             if let Some(wait_list) = self.logs.get_mut(log) {
@@ -91,24 +87,33 @@ impl DelayedFetches {
     /// Lets a `ShareFetch` wait until a log grows, or a share group's progress in it changes.
     pub(crate) fn add_share_fetch(
         &mut self,
-        fetch: &Arc<DelayedFetch>,
+        fetch: &Arc<DelayedShareFetch>,
         log: &str,
         has_unsynced: bool,
     ) {
-        self.add(fetch, [log, &share_wait_list(log)].into_iter(), 1, has_unsynced);
+        self.purge_if_due();
+        self.added += 1;
+        self.shares.add(fetch, log);
+        if has_unsynced {
+            self.shares.mark_changed(log);
+        }
     }
 
-    /// Wakes the share fetches of a log after the next fsync.
+    /// Wakes share fetches of a log after the next fsync.
     pub(crate) fn on_share_change(&mut self, log: &str) {
-        if !self.logs.is_empty() {
-            self.wake_after_next_sync(&share_wait_list(log));
+        self.shares.mark_changed(log);
+    }
+
+    fn purge_if_due(&mut self) {
+        if self.added >= self.retained.max(MIN_PURGE_THRESHOLD) {
+            self.purge_completed();
         }
     }
 
     /// Purges completed fetches.
     pub(crate) fn purge_completed(&mut self) {
         self.added = 0;
-        self.retained = 0;
+        self.retained = self.shares.purge_completed();
         self.logs.retain(|_, wait_list| {
             wait_list.retain(|fetch| fetch.strong_count() > 0);
             wait_list.shrink_to(MAX_CAPACITY_FACTOR * wait_list.len());
@@ -119,21 +124,19 @@ impl DelayedFetches {
 
     /// Returns whether no fetch is waiting.
     pub fn is_empty(&self) -> bool {
-        self.logs.is_empty() && self.wake_on_next_sync.is_empty()
+        self.logs.is_empty() && self.shares.is_empty() && self.wake_on_next_sync.is_empty()
     }
 
     /// Wakes the fetches of a deleted log after the next fsync.
     pub(crate) fn on_log_deleted(&mut self, log_name: &str) {
-        self.wake_after_next_sync(log_name);
+        self.shares.mark_changed(log_name);
+        self.wake_on_next_sync.extend(self.logs.remove(log_name).into_iter().flatten());
     }
 
-    fn wake_after_next_sync(&mut self, wait_list: &str) {
-        self.wake_on_next_sync.extend(self.logs.remove(wait_list).into_iter().flatten());
-    }
-
-    /// Wakes every fetch.
+    /// Wakes every fetch, when all of them are going to fail.
     pub(crate) fn wake_all(&mut self) {
         self.wake_on_next_sync.extend(self.logs.drain().flat_map(|(_, wait_list)| wait_list));
+        self.shares.mark_all_changed();
         self.wake_satisfied(std::iter::empty());
     }
 
@@ -142,10 +145,11 @@ impl DelayedFetches {
         for fetch in self.wake_on_next_sync.drain(..).filter_map(|fetch| fetch.upgrade()) {
             fetch.ready.notify_one();
         }
-        if self.logs.is_empty() {
+        if self.is_empty() {
             return;
         }
         for (log_name, grown_bytes) in grown {
+            self.shares.mark_changed(log_name);
             let Some(wait_list) = self.logs.get_mut(log_name) else { continue };
             wait_list
                 .retain(|fetch| fetch.upgrade().is_some_and(|fetch| fetch.add_bytes(grown_bytes)));
@@ -153,6 +157,7 @@ impl DelayedFetches {
                 self.logs.remove(log_name);
             }
         }
+        self.shares.wake_changed();
     }
 }
 

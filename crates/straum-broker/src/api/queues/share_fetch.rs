@@ -43,7 +43,7 @@ use crate::api::throttle::Quota;
 use crate::api::write_batch::size_limited_write_batch;
 use crate::auth::authorizer::Authorizer;
 use crate::background::share_groups::{delivery_rules, in_flight_budget};
-use crate::broker::delayed_fetches::DelayedFetch;
+use crate::broker::delayed_share_fetches::{DelayedShareFetch, Wakeup};
 use crate::broker::handle::run_blocking;
 use crate::broker::work::run_decompression;
 use crate::broker::{Broker, WriteError};
@@ -190,7 +190,7 @@ struct Group {
     settings: ShareSettings,
     read_margin_bytes: u64,
     /// What the request waits for if it acquires nothing.
-    delayed: Arc<DelayedFetch>,
+    delayed: Arc<DelayedShareFetch>,
 }
 
 /// The exclusive right, at this broker, to plan an acquisition in a share-partition.
@@ -218,7 +218,7 @@ struct Attempt {
     /// Set if the next attempt needs memory.
     no_room: Option<NoRoom>,
     /// What to wait for before the next attempt.
-    delayed: Arc<DelayedFetch>,
+    delayed: Arc<DelayedShareFetch>,
 }
 
 /// The records that a fetch has selected in a partition.
@@ -389,7 +389,10 @@ impl Group {
         let capacity = self.capacity(broker, share, *accepted);
         let selection = Selection::new(share, proposed, readable, capacity, allowance);
         let Some((from, bounds)) = selection.next_offset().zip(engine.bounds(log)) else {
-            self.wait_for(broker, log);
+            // A fetch that has records already passes over some that another fetch can take.
+            if allowance.is_unused {
+                self.wait_for(broker, log);
+            }
             return Some(PlannedSelection { selection, read: None });
         };
         // `MaxBytes` is 50 MiB by default, which is far more than `MaxRecords` usually takes.
@@ -570,8 +573,10 @@ impl<'a> Exchange<'a> {
         let call = self.call;
         let memory = &call.scope.memory;
         let started_at = Instant::now();
+        let mut wakeup = Wakeup::default();
         loop {
-            let Attempt { has_acquired, no_room, delayed } = self.attempt(limits).await?;
+            let Attempt { has_acquired, no_room, delayed } =
+                self.attempt(limits, mem::take(&mut wakeup)).await?;
             if has_acquired {
                 self.session.rotate();
                 return Ok(());
@@ -608,6 +613,7 @@ impl<'a> Exchange<'a> {
             if !is_woken || Instant::now() >= deadline {
                 return Ok(());
             }
+            wakeup = delayed.stop_waiting();
             self.has_waited = true;
         }
     }
@@ -622,7 +628,11 @@ impl<'a> Exchange<'a> {
     }
 
     /// Selects records, and writes their acquisition with the pending acknowledgements.
-    async fn attempt(&mut self, limits: FetchLimits) -> Result<Attempt, CloseConnection> {
+    async fn attempt(
+        &mut self,
+        limits: FetchLimits,
+        wakeup: Wakeup,
+    ) -> Result<Attempt, CloseConnection> {
         let acknowledging = if self.acknowledgements.is_empty() {
             None
         } else {
@@ -640,7 +650,7 @@ impl<'a> Exchange<'a> {
             context: call.context.clone(),
             settings,
             read_margin_bytes: self.read_margin_bytes,
-            delayed: DelayedFetch::new(),
+            delayed: DelayedShareFetch::new(&self.request.group, wakeup),
         });
         self.response.lock_duration_ms = group.settings.lock_duration_ms;
         self.should_retry = false;
@@ -661,6 +671,10 @@ impl<'a> Exchange<'a> {
             claims.clear();
             self.partitions.clear();
         }
+        if !claims.is_empty() || no_room.is_some() {
+            drop(group.delayed.stop_waiting());
+        }
+        group.delayed.finish_search();
         if !claims.is_empty() {
             self.read_margin_bytes = self.read_margin_bytes.saturating_mul(READ_MARGIN_GROWTH);
         }
