@@ -1,12 +1,18 @@
 """A worker in a share group; see tests/clients/queues. Arguments: BOOTSTRAP TOPIC GROUP [stall]."""
 
+import os
 import signal
 import sys
+import time
 
 from confluent_kafka import AcknowledgeType, ShareConsumer
 
 bootstrap, topic, group, *stall = sys.argv[1:]
-consumer = ShareConsumer({"bootstrap.servers": bootstrap, "group.id": group, "share.acknowledgement.mode": "explicit"})
+job_ms = int(os.environ.get("JOB_MS", 0))
+config = {"bootstrap.servers": bootstrap, "group.id": group, "share.acknowledgement.mode": "explicit"}
+if job_ms:
+    config["max.poll.records"] = 1
+consumer = ShareConsumer(config)
 consumer.subscribe([topic])
 while True:
     for message in consumer.poll(1):
@@ -16,6 +22,7 @@ while True:
         print(job, message.delivery_count(), flush=True)
         if stall:
             signal.pause()
+        time.sleep(job_ms / 1000)
         _, attempts, result = job.split()
         is_last_attempt = message.delivery_count() >= int(attempts)
         consumer.acknowledge(message, AcknowledgeType[result.upper()] if is_last_attempt else AcknowledgeType.RELEASE)

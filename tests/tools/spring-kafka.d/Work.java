@@ -1,3 +1,4 @@
+import java.util.HashMap;
 import java.util.Map;
 import org.apache.kafka.clients.consumer.ConsumerRecord;
 import org.apache.kafka.common.serialization.StringDeserializer;
@@ -15,6 +16,7 @@ import org.springframework.kafka.support.ShareAcknowledgment;
 @Configuration(proxyBeanMethods = false)
 @EnableKafka
 public class Work {
+  private static final long JOB_MS = Long.parseLong(System.getenv().getOrDefault("JOB_MS", "0"));
   private static String[] arguments;
 
   public static void main(String[] args) {
@@ -28,7 +30,7 @@ public class Work {
   public void work(ConsumerRecord<String, String> record, ShareAcknowledgment acknowledgment) throws InterruptedException {
     int deliveryCount = record.deliveryCount().orElseThrow();
     System.out.println(record.value() + " " + deliveryCount);
-    if (arguments.length > 3) Thread.sleep(Long.MAX_VALUE);
+    Thread.sleep(arguments.length > 3 ? Long.MAX_VALUE : JOB_MS);
     String[] job = record.value().split(" ");
     if (deliveryCount < Integer.parseInt(job[1])) {
       acknowledgment.release();
@@ -41,7 +43,8 @@ public class Work {
 
   @Bean
   ShareKafkaListenerContainerFactory<String, String> shareFactory() {
-    Map<String, Object> config = Map.of("bootstrap.servers", arguments[0]);
+    Map<String, Object> config = new HashMap<>(Map.of("bootstrap.servers", arguments[0]));
+    if (JOB_MS > 0) config.put("max.poll.records", 1);
     var factory = new ShareKafkaListenerContainerFactory<String, String>(
         new DefaultShareConsumerFactory<>(config, StringDeserializer::new, StringDeserializer::new));
     factory.getContainerProperties().setShareAckMode(ShareAckMode.MANUAL);

@@ -15,7 +15,13 @@ import (
 )
 
 func main() {
-	client, err := kgo.NewClient(kgo.SeedBrokers(os.Args[1]), kgo.ConsumeTopics(os.Args[2]), kgo.ShareGroup(os.Args[3]))
+	options := []kgo.Opt{kgo.SeedBrokers(os.Args[1]), kgo.ConsumeTopics(os.Args[2]), kgo.ShareGroup(os.Args[3])}
+	jobTime, err := time.ParseDuration("0" + os.Getenv("JOB_MS") + "ms")
+	Must(err)
+	if jobTime > 0 {
+		options = append(options, kgo.ShareMaxRecords(1))
+	}
+	client, err := kgo.NewClient(options...)
 	Must(err)
 	for {
 		fetches := client.PollFetches(context.Background())
@@ -25,6 +31,7 @@ func main() {
 			if len(os.Args) > 4 {
 				time.Sleep(math.MaxInt64)
 			}
+			time.Sleep(jobTime)
 			r.Ack(outcome(r))
 		})
 	}
