@@ -118,7 +118,9 @@ impl OperationKind {
             Action::ZombieCommit { .. } => Self::ZombieCommit,
             Action::Share(ShareAction::Acquire(_)) => Self::Acquire,
             Action::Share(ShareAction::Acknowledge { .. }) => Self::Acknowledge,
-            Action::Share(ShareAction::Lag(_) | ShareAction::DeadLetters(_)) => Self::Audit,
+            Action::Share(
+                ShareAction::Backoff { .. } | ShareAction::Lag(_) | ShareAction::DeadLetters(_),
+            ) => Self::Audit,
             Action::Crash => Self::Crash,
         }
     }

@@ -35,6 +35,7 @@ pub(super) enum AnomalyKind {
     DoubleAck,
     DuplicateDeliveryCount,
     OverLimit,
+    EarlyRetry,
     DeadLetterLost,
     DeadLetterDuplicate,
     DeadLetterSpurious,
@@ -69,7 +70,7 @@ const fn define(kind: AnomalyKind, name: &'static str, meaning: &'static str) ->
 }
 
 /// The name and explanation of each anomaly, in the order of [`AnomalyKind`].
-pub(super) const ANOMALY_TABLE: [AnomalyDefinition; 51] = [
+pub(super) const ANOMALY_TABLE: [AnomalyDefinition; 52] = [
     define(AnomalyKind::LostWrite, "lost-write", "An acknowledged message was lost."),
     define(AnomalyKind::Unseen, "unseen", "An acknowledged message never became readable."),
     define(
@@ -199,6 +200,11 @@ pub(super) const ANOMALY_TABLE: [AnomalyDefinition; 51] = [
         AnomalyKind::OverLimit,
         "over-limit",
         "A delivery count was outside the delivery limit.",
+    ),
+    define(
+        AnomalyKind::EarlyRetry,
+        "early-retry",
+        "A record was delivered again before its retry backoff had ended.",
     ),
     define(
         AnomalyKind::DeadLetterLost,

@@ -1,6 +1,7 @@
 //! Checks share groups: `share-lost`, `delivered-after-ack`, `double-ack`,
-//! `duplicate-delivery-count`, `over-limit`, `dead-letter-lost`, `dead-letter-duplicate`,
-//! `dead-letter-spurious`, `share-stuck`, and `G1a` and `garbage-read` for delivered records.
+//! `duplicate-delivery-count`, `over-limit`, `early-retry`, `dead-letter-lost`,
+//! `dead-letter-duplicate`, `dead-letter-spurious`, `share-stuck`, and `G1a` and `garbage-read` for
+//! delivered records.
 //!
 //! An `info` fetch may have used up an attempt, so delivery counts may have gaps. An `info`
 //! acknowledgement may or may not have taken effect: it can explain what happened to a record, but
@@ -12,7 +13,7 @@ use super::findings::AnomalyCollector;
 use super::kinds::AnomalyKind;
 use super::labels::{HistoryLabels, format_message};
 use super::log::ObservedLog;
-use crate::history::share::{AcknowledgeType, DELIVERY_LIMIT, Delivery, ShareAction};
+use crate::history::share::{AcknowledgeType, DELIVERY_LIMIT, Delivery, RetryBackoff, ShareAction};
 use crate::history::{Action, History, KeyId, Offset, Outcome};
 
 /// Something that happened to a record.
@@ -30,6 +31,8 @@ enum EventKind<'h> {
     Delivered(&'h Delivery),
     /// An Accept or a Reject whose outcome is `ok` or `info`.
     Acknowledged(AcknowledgeType),
+    /// A successful Release.
+    Released,
     DeadLetter(&'h Delivery),
 }
 
@@ -51,12 +54,16 @@ pub(super) fn check<'h>(
         events_by_key.entry(key).or_default().extend(stored);
     }
 
+    let backoffs = collect_backoffs(history);
     let mut is_exercised = false;
     for (key, mut events) in events_by_key {
         events.sort_by_key(|event| event.offset);
         for events in events.chunk_by(|a, b| a.offset == b.offset) {
             let record = Record { history, log: &logs[key as usize], key, events };
             record.check_deliveries(findings);
+            if let Some(backoff) = backoffs.get(&key) {
+                record.check_backoff(*backoff, findings);
+            }
             record.check_acknowledgements(findings);
             record.check_dead_letters(findings);
             record.check_final_state(findings);
@@ -92,6 +99,14 @@ fn check_lag(
     drained
 }
 
+fn collect_backoffs(history: &History) -> BTreeMap<KeyId, RetryBackoff> {
+    let backoffs = history.operations.iter().filter_map(|operation| match operation.action {
+        Action::Share(ShareAction::Backoff { key, backoff }) => Some((key, backoff)),
+        _ => None,
+    });
+    backoffs.collect()
+}
+
 /// Returns the events of each log, in invocation order.
 fn collect_events(history: &History) -> BTreeMap<KeyId, Vec<Event<'_>>> {
     let mut events: BTreeMap<KeyId, Vec<Event<'_>>> = BTreeMap::new();
@@ -111,6 +126,8 @@ fn collect_events(history: &History) -> BTreeMap<KeyId, Vec<Event<'_>>> {
                 for &(offset, kind) in offsets {
                     if matches!(kind, AcknowledgeType::Accept | AcknowledgeType::Reject) {
                         add(*key, offset, EventKind::Acknowledged(kind));
+                    } else if kind == AcknowledgeType::Release && operation.outcome == Outcome::Ok {
+                        add(*key, offset, EventKind::Released);
                     }
                 }
             }
@@ -119,7 +136,7 @@ fn collect_events(history: &History) -> BTreeMap<KeyId, Vec<Event<'_>>> {
                     add(letter.key, letter.offset, EventKind::DeadLetter(letter));
                 }
             }
-            ShareAction::Lag(_) => {}
+            ShareAction::Lag(_) | ShareAction::Backoff { .. } => {}
         }
     }
     events
@@ -191,6 +208,34 @@ impl<'h> Record<'_, 'h> {
                 );
             }
         }
+    }
+
+    /// Checks that no delivery has completed before the backoff of the previous one can have ended.
+    fn check_backoff(&self, backoff: RetryBackoff, findings: &mut AnomalyCollector<'_>) {
+        let operations = &self.history.operations;
+        let mut deliveries: Vec<_> = self.deliveries().collect();
+        deliveries.sort_by_key(|(_, delivery)| delivery.count);
+        for (&(fetch, delivery), &(retry, next)) in deliveries.iter().zip(deliveries.iter().skip(1))
+        {
+            // A lock that expires, or whose session closes, ends at some time after its fetch.
+            let start = self.release_after(fetch).unwrap_or(fetch);
+            let end_ns = operations[start].invoked_ns + backoff.after(delivery.count);
+            if next.count > delivery.count && operations[retry].completed_ns < end_ns {
+                let text =
+                    format!("was delivered during the backoff of delivery {}", delivery.count);
+                self.report(AnomalyKind::EarlyRetry, &[start, retry], &text, findings);
+            }
+        }
+    }
+
+    /// Returns the Release that ended the delivery of a fetch, if there is one.
+    fn release_after(&self, fetch: usize) -> Option<usize> {
+        let operations = &self.history.operations;
+        let next = self.events.iter().find(|event| {
+            event.operation > fetch
+                && operations[event.operation].process == operations[fetch].process
+        })?;
+        matches!(next.kind, EventKind::Released).then_some(next.operation)
     }
 
     /// Checks that a delivery is the committed record at its offset.

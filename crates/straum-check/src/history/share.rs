@@ -4,6 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{KeyId, Message, Offset};
+use crate::time::Nanos;
 
 /// The `share.delivery.count.limit` of every share group.
 pub const DELIVERY_LIMIT: i16 = 5;
@@ -12,6 +13,13 @@ pub const DELIVERY_LIMIT: i16 = 5;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ShareAction {
+    /// The retry backoff that the broker has accepted for the group of a log, before any delivery.
+    Backoff {
+        /// The log.
+        key: KeyId,
+        /// The backoff.
+        backoff: RetryBackoff,
+    },
     /// A `ShareFetch`, with the records that it acquired. Acknowledgements that it carried are
     /// separate operations.
     Acquire(Vec<Delivery>),
@@ -28,6 +36,22 @@ pub enum ShareAction {
     Lag(Vec<(KeyId, i64)>),
     /// A fetch from a dead-letter topic, with the source record that each dead letter names.
     DeadLetters(Vec<Delivery>),
+}
+
+/// The delay between a record's release and its next delivery, which doubles with each delivery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RetryBackoff {
+    /// The delay after the first delivery.
+    pub initial_ns: Nanos,
+    /// The longest delay.
+    pub max_ns: Nanos,
+}
+
+impl RetryBackoff {
+    /// Returns the delay after the delivery with this count.
+    pub(crate) fn after(self, count: i16) -> Nanos {
+        (1..count).fold(self.initial_ns, |delay, _| delay.saturating_mul(2)).min(self.max_ns)
+    }
 }
 
 /// A record that a broker delivered to a consumer or to a dead-letter topic.
@@ -66,7 +90,7 @@ impl ShareAction {
             Self::Acquire(deliveries) | Self::DeadLetters(deliveries) => {
                 deliveries.iter().map(|delivery| delivery.key).collect()
             }
-            Self::Acknowledge { key, .. } => vec![*key],
+            Self::Acknowledge { key, .. } | Self::Backoff { key, .. } => vec![*key],
             Self::Lag(lags) => lags.iter().map(|(key, _)| *key).collect(),
         }
     }

@@ -29,7 +29,8 @@ pub(super) fn measure_queue(history: &History) -> Option<QueueStats> {
                 stats.accepted += accepted.count() as u64;
             }
             ShareAction::DeadLetters(letters) => stats.dead_letters += letters.len() as u64,
-            ShareAction::Acknowledge { .. } | ShareAction::Lag(_) => {}
+            ShareAction::Acknowledge { .. } | ShareAction::Backoff { .. } | ShareAction::Lag(_) => {
+            }
         }
     }
     all_stats

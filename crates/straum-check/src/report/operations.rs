@@ -69,6 +69,9 @@ pub(super) fn format_request(
                 offsets.iter().map(|(offset, kind)| format!("{kind:?}@{offset}")).collect();
             format!("{} for {}", join_truncated(&offsets, " "), format_key(history, *key))
         }
+        Action::Share(ShareAction::Backoff { key, .. }) => {
+            format!("set a retry backoff for {}", format_key(history, *key))
+        }
         Action::Share(ShareAction::Lag(_)) => "DescribeShareGroupOffsets".to_owned(),
         Action::Share(ShareAction::DeadLetters(_)) => "Fetch of dead letters".to_owned(),
         Action::Crash => "crash the client".to_owned(),
@@ -101,7 +104,7 @@ fn format_ok_response(history: &History, operation: &Operation, focus: Option<Ke
         Action::Send { .. }
         | Action::Admin { .. }
         | Action::ZombieCommit { .. }
-        | Action::Share(ShareAction::Acknowledge { .. })
+        | Action::Share(ShareAction::Acknowledge { .. } | ShareAction::Backoff { .. })
         | Action::Commit { .. }
         | Action::Delete { .. }
         | Action::EndTransaction { .. } => "ok".to_owned(),

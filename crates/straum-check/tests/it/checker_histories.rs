@@ -58,7 +58,7 @@ fn documented_near_misses_are_valid() {
         assert_eq!(verdict.validity, Validity::Valid, "{name}");
         count += 1;
     }
-    assert_eq!(count, 46);
+    assert_eq!(count, 47);
 }
 
 /// Appends operations to a valid history in which a share group has consumed offset 0.

@@ -12,6 +12,7 @@ pub(crate) const OFFSET_OUT_OF_RANGE: ErrorCode = 1;
 pub(crate) const NOT_LEADER_OR_FOLLOWER: ErrorCode = 6;
 pub(crate) const NOT_COORDINATOR: ErrorCode = 16;
 pub(crate) const UNKNOWN_MEMBER_ID: ErrorCode = 25;
+pub(crate) const INVALID_CONFIG: ErrorCode = 40;
 pub(crate) const OUT_OF_ORDER_SEQUENCE_NUMBER: ErrorCode = 45;
 pub(crate) const DUPLICATE_SEQUENCE_NUMBER: ErrorCode = 46;
 pub(crate) const MEMBER_ID_REQUIRED: ErrorCode = 79;
@@ -70,7 +71,7 @@ static ERROR_CODES: [KnownError; 50] = [
     known(35, "UNSUPPORTED_VERSION", ErrorClass::Rejected),
     known(36, "TOPIC_ALREADY_EXISTS", ErrorClass::Rejected),
     known(37, "INVALID_PARTITIONS", ErrorClass::Rejected),
-    known(40, "INVALID_CONFIG", ErrorClass::Rejected),
+    known(INVALID_CONFIG, "INVALID_CONFIG", ErrorClass::Rejected),
     known(42, "INVALID_REQUEST", ErrorClass::Rejected),
     known(43, "UNSUPPORTED_FOR_MESSAGE_FORMAT", ErrorClass::Rejected),
     known(45, "OUT_OF_ORDER_SEQUENCE_NUMBER", ErrorClass::Rejected),

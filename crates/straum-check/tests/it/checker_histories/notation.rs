@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use straum_check::history::share::{Delivery, ShareAction};
+use straum_check::history::share::{Delivery, RetryBackoff, ShareAction};
 use straum_check::history::{
     ABANDONED, Action, AdminRequest, Fault, History, INVALID_PARTITIONS, KeyId, KeyedRecord,
     Message, OUT_OF_RANGE, Offset, Operation, OperationError, Outcome, ProtocolRule,
@@ -170,6 +170,13 @@ impl HistoryParser {
             ["acquire"] => Action::Share(ShareAction::Acquire(self.parse_deliveries(response))),
             ["dead-letters"] => {
                 Action::Share(ShareAction::DeadLetters(self.parse_deliveries(response)))
+            }
+            ["backoff", key, initial, max] => {
+                let backoff = RetryBackoff {
+                    initial_ns: parse_duration(initial),
+                    max_ns: parse_duration(max),
+                };
+                Action::Share(ShareAction::Backoff { key: self.intern_key(key), backoff })
             }
             ["lag"] => Action::Share(ShareAction::Lag(self.parse_offsets(response))),
             [kind @ ("accept" | "release" | "reject" | "renew" | "gap"), offset] => {

@@ -3,16 +3,24 @@
 use std::io;
 use std::time::Duration;
 
-use crate::history::share::DELIVERY_LIMIT;
+use crate::history::Action;
+use crate::history::share::{DELIVERY_LIMIT, RetryBackoff, ShareAction};
 use crate::kafka::client::{Client, RESPONSE_TIMEOUT, to_operation_error};
 use crate::kafka::state::{OperationContext, SharedRunState, back_off};
-use crate::kafka::wire::errors::{ErrorClass, classify_error, error_name};
+use crate::kafka::wire::errors::{
+    ErrorClass, ErrorCode, INVALID_CONFIG, classify_error, error_name,
+};
 use crate::kafka::wire::requests::consumer_groups::{JOIN_EPOCH, MemberIdentity, TopicId};
 use crate::kafka::wire::requests::{share, topics};
 use crate::kafka::workloads::topic_creation::{CREATE_TOPICS_TIMEOUT, create_topics_with_configs};
+use crate::time::MILLISECOND;
 
 /// The `share.record.lock.duration.ms` of every group: the shortest that brokers allow.
 pub(super) const LOCK_DURATION: Duration = Duration::from_secs(1);
+
+/// The retry backoff of every second group. The others race for their released records.
+const BACKOFF: RetryBackoff =
+    RetryBackoff { initial_ns: 400 * MILLISECOND, max_ns: 1_200 * MILLISECOND };
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -41,6 +49,9 @@ impl ShareGroup {
         create_topics_with_configs(run, &[group.dead_letter_topic.clone()], &configs)?;
         run.set_deadline_in(CREATE_TOPICS_TIMEOUT);
         group.configure(run)?;
+        if number % 2 == 1 {
+            group.configure_backoff(run)?;
+        }
         group.topic_id = group.wait_for_assignment(run)?;
         Ok(group)
     }
@@ -57,15 +68,47 @@ impl ShareGroup {
             ("errors.deadletterqueue.copy.record.enable", "true"),
         ];
         for (name, value) in configs {
-            let request = topics::set_group_config(&self.name, name, value);
-            let reason = match Client::new(run).call_with_retry(&request, |code| vec![*code]) {
-                Ok(0) => continue,
-                Ok(code) => error_name(code),
-                Err(error) => error.text,
-            };
-            return Err(io::Error::other(format!("cannot set {name}={value}: {reason}")));
+            self.set_config(run, name, value, None)?;
         }
         Ok(())
+    }
+
+    /// Sets and records the backoff, unless the broker has none, as Apache Kafka.
+    fn configure_backoff(&self, run: &SharedRunState) -> io::Result<()> {
+        let configs = [
+            ("share.retry.backoff.max.ms", BACKOFF.max_ns),
+            ("share.retry.backoff.ms", BACKOFF.initial_ns),
+        ];
+        for (name, delay_ns) in configs {
+            let value = (delay_ns / MILLISECOND).to_string();
+            if !self.set_config(run, name, &value, Some(INVALID_CONFIG))? {
+                return Ok(());
+            }
+        }
+        let caller = self.new_caller(run);
+        for key in run.topics.group_keys(self.number) {
+            let action = ShareAction::Backoff { key, backoff: BACKOFF };
+            run.record_local_operation(caller, Action::Share(action));
+        }
+        Ok(())
+    }
+
+    /// Sets a config. Returns `false` if the broker responds with the `tolerated` error.
+    fn set_config(
+        &self,
+        run: &SharedRunState,
+        name: &str,
+        value: &str,
+        tolerated: Option<ErrorCode>,
+    ) -> io::Result<bool> {
+        let request = topics::set_group_config(&self.name, name, value);
+        let reason = match Client::new(run).call_with_retry(&request, |code| vec![*code]) {
+            Ok(0) => return Ok(true),
+            Ok(code) if Some(code) == tolerated => return Ok(false),
+            Ok(code) => error_name(code),
+            Err(error) => error.text,
+        };
+        Err(io::Error::other(format!("cannot set {name}={value}: {reason}")))
     }
 
     /// Joins with the first member, and returns the topic ID in its assignment.
