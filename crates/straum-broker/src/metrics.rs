@@ -111,6 +111,8 @@ pub(crate) enum ShareEvent {
     Renewed,
     /// Its lock expired.
     Expired,
+    /// Its retry backoff ended.
+    Due,
     /// It was given up at the delivery limit.
     Exhausted,
     /// It stopped waiting for its dead letter.
@@ -120,13 +122,14 @@ pub(crate) enum ShareEvent {
 }
 
 impl ShareEvent {
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 10] = [
         Self::Acquired,
         Self::Accepted,
         Self::Released,
         Self::Rejected,
         Self::Renewed,
         Self::Expired,
+        Self::Due,
         Self::Exhausted,
         Self::Archived,
         Self::Deleted,

@@ -20,6 +20,7 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::Request;
 use serde::Serialize;
 use straum_protocol::consumer_protocol::assigned_partitions;
+use straum_protocol::status::DelayedRecords;
 
 use super::connection::{Connection, Endpoint};
 use super::error::{ClientError, Result, Subject, check};
@@ -123,6 +124,9 @@ pub struct GroupPartition {
     pub lag: Option<i64>,
     /// The id of the member that owns the partition. In a share group, none does.
     pub member_id: Option<String>,
+    /// The records of a share group that wait for the end of their retry backoff, if any do.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub delayed: Option<DelayedRecords>,
 }
 
 /// The memory for describing groups. It needs a limit because any member can assign itself any
@@ -248,6 +252,7 @@ impl Group {
             );
         }
         let partitions = owners.into_iter().map(|(partition, owner)| GroupPartition {
+            delayed: None,
             partition: partition.clone(),
             committed_offset: committed.get(partition).copied(),
             log_start_offset: None,

@@ -139,6 +139,7 @@ async fn add_abandoned_partitions(caller: &Caller, group: &mut Group, stalls: &S
     for (partition, log) in caller.client.log_ranges(&partitions).await {
         let log = log.ok();
         group.partitions.push(GroupPartition {
+            delayed: None,
             partition,
             committed_offset: None,
             log_start_offset: log.as_ref().map(|log| log.start),

@@ -4,6 +4,7 @@
 use serde::Serialize;
 use straum_broker::background::share_groups::dead_letter_topic;
 use straum_broker::metadata::acls::Resource;
+use straum_broker::metadata::group_configs::RetryBackoff;
 use straum_broker::metadata::image::MetadataImage;
 use straum_client::TopicPartition;
 use straum_client::groups::Group;
@@ -31,13 +32,17 @@ pub(super) struct InFlightRange {
     delivery_count: u16,
     /// The member that holds the records.
     member_id: Option<String>,
+    /// When the backoff of delayed records ends, in Unix milliseconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    retry_at_ms: Option<u64>,
 }
 
 impl InFlightRange {
-    fn new(partition: &TopicPartition, run: &ShareRun) -> Self {
+    fn new(partition: &TopicPartition, run: &ShareRun, backoff: RetryBackoff) -> Self {
         let (state, member_id) = match &run.state {
             RecordState::Acquired(lock) => ("acquired", Some(lock.member.to_string())),
             RecordState::Available => ("available", None),
+            RecordState::Delayed { .. } => ("delayed", None),
             RecordState::Archiving { .. } => ("archiving", None),
         };
         Self {
@@ -47,6 +52,7 @@ impl InFlightRange {
             state,
             delivery_count: run.delivery_count,
             member_id,
+            retry_at_ms: backoff.end_ms(run),
         }
     }
 }
@@ -108,13 +114,16 @@ impl ShareStatus {
                 continue;
             }
             status.in_flight += share.in_flight_count();
-            status.full_count +=
-                usize::from(share.in_flight_count() >= settings.max_in_flight.into());
+            let undelayed = share.in_flight_count() - share.delayed_count();
+            status.full_count += usize::from(undelayed >= settings.max_in_flight.into());
             let endangered = share.runs().take(unchecked_runs).filter(is_endangered);
             status.endangered_count += endangered.map(ShareRun::count).sum::<u64>();
             unchecked_runs = unchecked_runs.saturating_sub(share.run_count());
             let shown = MAX_PARTITION_RANGES.min(MAX_RANGES - status.ranges.len());
-            let ranges = share.runs().take(shown).map(|run| InFlightRange::new(&partition, run));
+            let ranges = share
+                .runs()
+                .take(shown)
+                .map(|run| InFlightRange::new(&partition, run, settings.retry_backoff));
             status.ranges.extend(ranges);
             status.has_more_ranges |= share.run_count() > shown;
         }

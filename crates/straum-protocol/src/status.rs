@@ -17,8 +17,21 @@ pub const STATUS_VERSION: i16 = 3;
 /// The tag of the status in the response. Kafka numbers its own tags from 0.
 pub const STATUS_TAG: i32 = 10_000;
 
+/// The tag of a partition's [`DelayedRecords`] in a `DescribeShareGroupOffsets` response, as JSON.
+/// The field is absent if no record is delayed.
+pub const DELAYED_RECORDS_TAG: i32 = 10_000;
+
 /// The name of the feature (KIP-584) whose level is the cluster version.
 pub const CLUSTER_VERSION_FEATURE: &str = "straum.version";
+
+/// The records of a share-partition that wait for the end of their retry backoff.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DelayedRecords {
+    /// The number of records, at least 1.
+    pub count: u64,
+    /// When the first of them is due, in Unix milliseconds.
+    pub next_retry_ms: u64,
+}
 
 /// What is wrong with a broker's storage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -16,6 +16,7 @@ mod serve;
 mod settings;
 mod signals;
 mod storage;
+mod time;
 mod users;
 
 use std::ffi::OsString;

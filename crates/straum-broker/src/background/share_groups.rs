@@ -1,4 +1,5 @@
-//! The background work of share groups (KIP-932): lock expiry and dead letters.
+//! The background work of share groups (KIP-932): lock expiry, the end of retry backoffs, and dead
+//! letters.
 //!
 //! Each broker does it for the groups that it coordinates, but only to divide the work. Every
 //! command is safe from any broker at any time, so none needs the coordinator epoch.
@@ -21,14 +22,24 @@ use tokio::time::{MissedTickBehavior, interval};
 pub use self::dead_letters::{UnusableDeadLetterTopic, dead_letter_topic};
 use crate::broker::Broker;
 use crate::broker::handle::{BrokerError, BrokerHandle};
-use crate::metadata::group_configs::ShareSettings;
+use crate::metadata::group_configs::{RetryBackoff, ShareSettings};
 use crate::metrics::{Metrics, ShareEvent};
 
-/// The interval between sweeps, and thereby the precision of lock expiry.
+/// The interval between sweeps, and thereby the precision of lock expiry and of backoffs.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The longest lock duration that a group can have, in milliseconds.
 const MAX_LOCK_DURATION_MS: u64 = 3_600_000;
+
+/// The start of a backoff is rounded up to a multiple of this, in milliseconds. Neighboring records
+/// that fail together then form one run.
+const BACKOFF_GRANULARITY_MS: u64 = 100;
+
+/// A backoff that starts further in the future than this was set by a wrong clock, and ends at once.
+const MAX_CLOCK_SKEW_MS: u64 = 60_000;
+
+/// The number of runs of a share-partition whose backoff one sweep ends.
+const MAX_RETRIED_RUNS: usize = 10_000;
 
 /// The work of one job of a sweep: the runs that it visits, plus the cost of their partitions.
 const MAX_SLICE_COST: usize = 20_000;
@@ -58,11 +69,13 @@ impl SharePartitionName {
 /// Returns the configs that the commands of a group depend on. A write batch with such commands
 /// must [require](crate::metadata::image::MetadataImage::require_group_configs) these configs, or a
 /// stale broker could drop a record without its dead letter.
-pub(crate) fn delivery_rules(settings: &ShareSettings) -> DeliveryRules {
+pub(crate) fn delivery_rules(settings: &ShareSettings, wall_clock_ms: u64) -> DeliveryRules {
+    let time_ms = wall_clock_ms.next_multiple_of(BACKOFF_GRANULARITY_MS);
     DeliveryRules {
         delivery_limit: settings.delivery_limit,
         has_dead_letter_queue: settings.dead_letter_topic.is_some(),
         max_in_flight: settings.max_in_flight,
+        backoff_start_ms: settings.retry_backoff.is_enabled().then_some(time_ms),
     }
 }
 
@@ -83,7 +96,7 @@ pub(crate) fn count_releases(metrics: &Metrics, event: ShareEvent, outcomes: &[O
     }
 }
 
-/// Expires locks and writes dead letters until the broker stops.
+/// Expires locks, ends backoffs and writes dead letters until the broker stops.
 pub async fn run_maintenance(broker: BrokerHandle, metrics: Metrics) {
     // Dead letters may need slow reads, which must not delay lock expiry.
     let (archiving, pending) = watch::channel(Arc::default());
@@ -158,6 +171,14 @@ impl LockClock {
     }
 }
 
+/// Returns whether the records are delayed, and their backoff is over. Its length follows the
+/// group's current configs, so lowering them also speeds up the records that already wait.
+fn is_retry_due(run: &ShareRun, backoff: RetryBackoff, wall_clock_ms: u64) -> bool {
+    let RecordState::Delayed { since_ms } = run.state else { return false };
+    backoff.end_ms(run).is_some_and(|end_ms| end_ms <= wall_clock_ms)
+        || since_ms > wall_clock_ms + MAX_CLOCK_SKEW_MS
+}
+
 /// A write that a sweep has found necessary.
 #[derive(Debug)]
 struct SweepWrite {
@@ -202,9 +223,8 @@ impl Sweep {
 
             let settings = image.group_settings(group).share;
             let locks = self.clock.expired(now_ms, settings.lock_duration_ms);
-            let rules = delivery_rules(&settings);
-            let mut buffer = Vec::new();
-            let mut write = |event, action| {
+            let rules = delivery_rules(&settings, broker.wall_clock_ms());
+            let mut write = |event, action: ShareAction<'_>| {
                 let mut batch =
                     WriteBatch::from(Command::Share(ShareCommand { group, log, action }));
                 image.require_group_configs(&mut batch, group);
@@ -222,11 +242,21 @@ impl Sweep {
                 .filter(|run| run.state == RecordState::Available)
                 .map(|run| (run.offsets.start..run.offsets.end.min(log_start), Transition::Skip))
                 .collect();
-            if !deleted.is_empty() {
-                let ranges = ShareRanges::encode(&deleted, &mut buffer);
-                let action =
-                    ShareAction::Update { member: "", session: 0, rules, budget: 0, ranges };
-                write(ShareEvent::Deleted, action);
+            let due: Vec<_> = share_partition
+                .runs()
+                .filter(|run| is_retry_due(run, settings.retry_backoff, broker.wall_clock_ms()))
+                .take(MAX_RETRIED_RUNS)
+                .map(|run| (run.offsets.clone(), Transition::EndBackoff(run.delivery_count)))
+                .collect();
+            for (event, transitions) in [(ShareEvent::Deleted, deleted), (ShareEvent::Due, due)] {
+                if !transitions.is_empty() {
+                    let mut buffer = Vec::new();
+                    let ranges = ShareRanges::encode(&transitions, &mut buffer);
+                    write(
+                        event,
+                        ShareAction::Update { member: "", session: 0, rules, budget: 0, ranges },
+                    );
+                }
             }
 
             let is_archiving = |run: &ShareRun| matches!(run.state, RecordState::Archiving { .. });

@@ -70,8 +70,8 @@ pub(crate) fn retained_offsets(engine: &Engine, log: &str) -> Range<Offset> {
 pub struct InFlightCounts {
     /// The records that a member holds.
     pub(crate) acquired: u64,
-    /// The records that wait to be delivered again.
-    pub(crate) available: u64,
+    /// The records that wait to be delivered again, including the delayed ones.
+    pub(crate) released: u64,
     /// The records that wait for their dead letters.
     pub(crate) archiving: u64,
 }
@@ -82,7 +82,9 @@ impl InFlightCounts {
         for run in share_partition.runs() {
             match run.state {
                 RecordState::Acquired(_) => counts.acquired += run.count(),
-                RecordState::Available => counts.available += run.count(),
+                RecordState::Available | RecordState::Delayed { .. } => {
+                    counts.released += run.count()
+                }
                 RecordState::Archiving { .. } => counts.archiving += run.count(),
             }
         }

@@ -103,7 +103,7 @@ const TOPIC_METRICS: [PagedMetric; 11] = [
         name: "straum_group_topic_released_records",
         help: "Records of the `topic` that were released or whose locks expired, and that the \
                share `group` will deliver again",
-        source: Source::InFlight(|records| records.available),
+        source: Source::InFlight(|records| records.released),
     },
     PagedMetric {
         name: "straum_group_topic_archiving_records",

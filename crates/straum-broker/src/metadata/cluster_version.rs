@@ -9,7 +9,7 @@
 //! | Version | Since | What it adds |
 //! |---|---|---|
 //! | 1 | 0.2.0 | |
-//! | 2 | 0.3.0 | Entries that request a segment; Poly1305 between brokers; data tables; home brokers |
+//! | 2 | 0.3.0 | Entries that request a segment; Poly1305 between brokers; data tables; home brokers; retry backoff |
 
 use straum_engine::{Engine, RegisterVersion};
 
@@ -97,6 +97,11 @@ impl ClusterVersion {
     /// Returns whether all brokers name the same home broker to a share consumer. A consumer whose
     /// leaders depend on the broker that it asks would discard its acknowledgements.
     pub(crate) fn has_home_brokers(self) -> bool {
+        self.level >= 2
+    }
+
+    /// Returns whether all brokers can read the commands and the state of a retry backoff.
+    pub(crate) fn has_retry_backoff(self) -> bool {
         self.level >= 2
     }
 

@@ -87,6 +87,10 @@ pub(super) const DISKLESS_ENABLE: &str = "diskless.enable";
 /// The broker config that enables log compaction.
 pub const CLEANER_ENABLE: &str = "log.cleaner.enable";
 
+/// The group configs of a share group's retry backoff, which Kafka lacks.
+pub(crate) const RETRY_BACKOFF_MS: &str = "share.retry.backoff.ms";
+pub(crate) const RETRY_BACKOFF_MAX_MS: &str = "share.retry.backoff.max.ms";
+
 /// The maximum number of members of a group. A request may visit all of them.
 pub(crate) const MAX_GROUP_MEMBERS: u16 = 10_000;
 
@@ -112,8 +116,10 @@ impl ConfigDef {
     /// Returns whether the config is reported only if it is set, because Apache Kafka lacks it or
     /// hides it. Tools copy the reported configs to other clusters.
     pub(crate) fn is_hidden(&self) -> bool {
-        const HIDDEN: [&str; 8] = [
+        const HIDDEN: [&str; 10] = [
             DISKLESS_ENABLE,
+            RETRY_BACKOFF_MS,
+            RETRY_BACKOFF_MAX_MS,
             "consumer.assignor.offload.enable",
             "share.assignor.offload.enable",
             "streams.assignor.offload.enable",

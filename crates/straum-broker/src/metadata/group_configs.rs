@@ -4,10 +4,11 @@
 use std::borrow::Cow;
 use std::ops::RangeInclusive;
 
-use straum_engine::WriteBatch;
+use straum_engine::{RecordState, ShareRun, WriteBatch};
 
+use super::cluster_version::ClusterVersion;
 pub use super::config_defs::OffsetReset;
-use super::config_defs::{CONFIG_DEFS, ConfigDef};
+use super::config_defs::{CONFIG_DEFS, ConfigDef, RETRY_BACKOFF_MAX_MS, RETRY_BACKOFF_MS};
 use super::configs::{
     BrokerConfigs, ConfigChange, ConfigError, ConfigMap, ConfigSource, apply_change,
     find_writable_def,
@@ -63,6 +64,30 @@ pub struct GroupSettings {
     pub share: ShareSettings,
 }
 
+/// The delay before a share group delivers a record again. Kafka has none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RetryBackoff {
+    /// The delay after the first delivery, in milliseconds.
+    initial_ms: u64,
+    /// The longest delay, in milliseconds.
+    max_ms: u64,
+}
+
+impl RetryBackoff {
+    /// Returns whether records are delayed at all.
+    pub(crate) fn is_enabled(self) -> bool {
+        self.initial_ms > 0 && self.max_ms > 0
+    }
+
+    /// Returns when the backoff of some records ends, in Unix milliseconds, or `None` if they are
+    /// not delayed.
+    pub fn end_ms(self, run: &ShareRun) -> Option<u64> {
+        let RecordState::Delayed { since_ms } = run.state else { return None };
+        let factor = 2_u64.saturating_pow(run.delivery_count.saturating_sub(1).into());
+        Some(since_ms.saturating_add(self.initial_ms.saturating_mul(factor).min(self.max_ms)))
+    }
+}
+
 /// The configs of a share group (KIP-932).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShareSettings {
@@ -74,7 +99,9 @@ pub struct ShareSettings {
     pub lock_duration_ms: u32,
     /// The maximum number of deliveries of a record, at least 2.
     pub delivery_limit: u16,
-    /// The maximum number of in-flight records in a share-partition.
+    /// The delay between the deliveries of a record.
+    pub retry_backoff: RetryBackoff,
+    /// The maximum number of in-flight records in a share-partition, without the delayed ones.
     pub max_in_flight: u32,
     /// Whether members may renew their locks (KIP-1222).
     pub(crate) allows_renewal: bool,
@@ -143,6 +170,19 @@ impl<'a> GroupConfigs<'a> {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Checks that the cluster version allows every override.
+    ///
+    /// # Errors
+    /// Fails for a retry backoff before version 2.
+    pub(crate) fn check_version(&self, version: ClusterVersion) -> Result<(), ConfigError> {
+        for name in [RETRY_BACKOFF_MS, RETRY_BACKOFF_MAX_MS] {
+            if self.overrides.contains_key(name) && !version.has_retry_backoff() {
+                return Err(ConfigError::NeedsUpgrade(name));
+            }
+        }
+        Ok(())
     }
 
     /// Checks that the configs do not conflict.
@@ -216,6 +256,10 @@ impl<'a> GroupConfigs<'a> {
             is_read_committed: self.text("share.isolation.level") == "read_committed",
             lock_duration_ms: number("share.record.lock.duration.ms"),
             delivery_limit: number("share.delivery.count.limit").try_into().unwrap_or(u16::MAX),
+            retry_backoff: RetryBackoff {
+                initial_ms: self.number(RETRY_BACKOFF_MS),
+                max_ms: self.number(RETRY_BACKOFF_MAX_MS),
+            },
             max_in_flight: number("share.partition.max.record.locks"),
             allows_renewal: flag("share.renew.acknowledge.enable"),
             dead_letter_topic: Some(dead_letter_topic).filter(|name| !name.is_empty()),

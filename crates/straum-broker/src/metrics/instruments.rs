@@ -303,7 +303,8 @@ impl ShareGroupInstruments {
         registry.register(
             "share_records",
             "Records of share groups, by `event`: `Acquired`, `Accepted`, `Released`, `Rejected`, \
-             `Renewed`, `Expired`, `Exhausted` (at the delivery limit), `Archived` (to a \
+             `Renewed`, `Expired`, `Due` (after a retry backoff), \
+             `Exhausted` (at the delivery limit), `Archived` (to a \
              dead-letter topic), or `Deleted` before they were finished",
             self.records.clone(),
         );

@@ -10,6 +10,7 @@ use kafka_protocol::messages::share_group_describe_response::DescribedGroup;
 use kafka_protocol::messages::{
     AlterShareGroupOffsetsRequest, DescribeShareGroupOffsetsRequest, ShareGroupDescribeRequest,
 };
+use straum_protocol::status::DELAYED_RECORDS_TAG;
 
 use super::{Budget, Group, GroupPartition, Member, Offsets};
 use crate::connection::Endpoint;
@@ -52,13 +53,19 @@ fn to_partitions(group: &GroupOffsets, budget: &Budget) -> Result<Vec<GroupParti
             check(entry.error_code, None, subject)?;
         }
         let started = topic.partitions.iter().filter(|entry| entry.start_offset >= 0);
-        partitions.extend(started.map(|entry| GroupPartition {
-            partition: TopicPartition::new(&topic.topic_name, entry.partition_index),
-            committed_offset: Some(entry.start_offset),
-            log_start_offset: None,
-            log_end_offset: None,
-            lag: Some(entry.lag).filter(|lag| *lag >= 0),
-            member_id: None,
+        partitions.extend(started.map(|entry| {
+            GroupPartition {
+                partition: TopicPartition::new(&topic.topic_name, entry.partition_index),
+                committed_offset: Some(entry.start_offset),
+                log_start_offset: None,
+                log_end_offset: None,
+                lag: Some(entry.lag).filter(|lag| *lag >= 0),
+                member_id: None,
+                delayed: entry
+                    .unknown_tagged_fields
+                    .get(&DELAYED_RECORDS_TAG)
+                    .and_then(|json| serde_json::from_slice(json).ok()),
+            }
         }));
     }
     partitions.sort_by(|a, b| a.partition.cmp(&b.partition));

@@ -6,7 +6,7 @@ import {
   action, badge, card, dropdown, element, emptyState, field, footnote, input, link, muted, notice, pageHeader, routeUrl, showWhen, stats, table,
   timeField, unknownsNotice, updateContent,
 } from './dom.js'
-import { formatNumber, formatPartitions, pluralize, sumBy, toDatetimeLocal } from './format.js'
+import { formatNumber, formatPartitions, formatTimestamp, pluralize, sumBy, toDatetimeLocal } from './format.js'
 import { diagnose, formatLag, lagNote } from './groups.js'
 
 export function showGroup(container, id) {
@@ -64,11 +64,12 @@ function inFlightCard({ in_flight_ranges: ranges, members, share }) {
   if (!ranges.length) return card('In flight', emptyState('No messages in flight'))
   const columns = [['Topic', 'name'], ['Partition', 'number'], ['Offsets', 'number'], ['State'], ['Deliveries', 'number'], ['Held by']]
   const clients = new Map(members.map(member => [member.member_id, member.client_id || member.host]))
-  const rows = ranges.map(({ topic, partition, first_offset: first, last_offset: last, state, delivery_count, member_id }) => {
+  const rows = ranges.map(({ topic, partition, first_offset: first, last_offset: last, state, delivery_count, member_id, retry_at_ms }) => {
     const query = new URLSearchParams({ from: 'offset', offset: first, partition })
     const offsets = element('a', { href: `${routeUrl('topic', topic)}?${query}` }, formatNumber(first), last > first && `–${formatNumber(last)}`)
     const holder = member_id == null ? '–' : [clients.get(member_id), ' ', muted(member_id)]
-    return [link(topic, 'topic', topic), String(partition), offsets, RECORD_STATES[state], String(delivery_count), holder]
+    const description = state === 'delayed' ? `In backoff until ${formatTimestamp(retry_at_ms)}` : RECORD_STATES[state]
+    return [link(topic, 'topic', topic), String(partition), offsets, description, String(delivery_count), holder]
   })
   return [card('In flight', table(columns, rows)), share.has_more_ranges && footnote('Showing only the first ranges.')]
 }

@@ -7,12 +7,13 @@
 //!         | 23 group log rules lock-id                        release the locks up to an id
 //!         | 24 group log ranges count (dlq-log payload)?      archive; the end only if count > 0
 //!         | 25 group log                                      delete
-//! rules   = delivery-limit has-dlq max-in-flight
+//! rules   = delivery-limit flags max-in-flight time?          flags: 1 has-dlq, 2 has-time
 //! range   = distance-from-previous length transition
 //! ```
 //!
 //! `ranges` is length-prefixed. A transition is 0 to 5 for skip, accept, release, reject, renew and
-//! archive, or 6 plus the previous delivery count for an acquisition.
+//! archive, 6 plus the previous delivery count for an acquisition, or 65,542 plus the delivery
+//! count for the end of a backoff.
 
 use std::iter;
 use std::ops::{Range, RangeInclusive};
@@ -31,6 +32,14 @@ const RELEASE_UP_TO: u8 = 23;
 const ARCHIVE: u8 = 24;
 const DELETE: u8 = 25;
 pub(super) const KINDS: RangeInclusive<u8> = SEEK..=DELETE;
+
+/// The flags of [`DeliveryRules`].
+const HAS_DEAD_LETTER_QUEUE: u8 = 1;
+const HAS_BACKOFF: u8 = 2;
+
+/// The codes of the transitions that have a delivery count, for a count of 0.
+const ACQUIRE: usize = Transition::WITHOUT_FIELDS.len();
+const END_BACKOFF: usize = ACQUIRE + (1 << u16::BITS);
 
 /// A change of a share-partition: one group's progress in one log. It takes effect entirely or not
 /// at all, and reads neither a payload nor a clock.
@@ -104,7 +113,11 @@ pub struct DeliveryRules {
     /// Whether a record that is given up waits for its dead letter.
     pub has_dead_letter_queue: bool,
     /// The number of in-flight records beyond which no record is acquired for the first time.
+    /// Delayed records do not count.
     pub max_in_flight: u32,
+    /// If the group has a retry backoff, the time of the command in Unix milliseconds. Released
+    /// records are then [delayed](crate::RecordState::Delayed) from this time on.
+    pub backoff_start_ms: Option<u64>,
 }
 
 /// The locks that a [`ShareAction::Release`] ends.
@@ -134,7 +147,8 @@ pub enum Transition {
     Skip,
     /// Finishes records that the session holds.
     Accept,
-    /// Makes records that the session holds available, or gives them up at the delivery limit.
+    /// Makes records that the session holds available or delayed, or gives them up at the delivery
+    /// limit.
     Release,
     /// Gives up records that the session holds.
     Reject,
@@ -144,6 +158,9 @@ pub enum Transition {
     Archive,
     /// Locks available records that have been delivered this many times, and counts a delivery.
     Acquire(u16),
+    /// Makes delayed records available that have been delivered this many times. Because of the
+    /// count, a command that arrives late cannot end a later backoff.
+    EndBackoff(u16),
 }
 
 impl Transition {
@@ -158,14 +175,16 @@ impl Transition {
             Self::Reject => 3,
             Self::Renew => 4,
             Self::Archive => 5,
-            Self::Acquire(count) => Self::WITHOUT_FIELDS.len() as u64 + u64::from(count),
+            Self::Acquire(count) => ACQUIRE as u64 + u64::from(count),
+            Self::EndBackoff(count) => END_BACKOFF as u64 + u64::from(count),
         }
     }
 
     fn from_code(code: usize) -> Option<Self> {
-        match code.checked_sub(Self::WITHOUT_FIELDS.len()) {
-            Some(count) => u16::try_from(count).ok().map(Self::Acquire),
-            None => Some(Self::WITHOUT_FIELDS[code]),
+        match code {
+            0..ACQUIRE => Some(Self::WITHOUT_FIELDS[code]),
+            ACQUIRE..END_BACKOFF => u16::try_from(code - ACQUIRE).ok().map(Self::Acquire),
+            _ => u16::try_from(code - END_BACKOFF).ok().map(Self::EndBackoff),
         }
     }
 }
@@ -268,8 +287,13 @@ pub(super) fn encode(command: &ShareCommand<'_>, out: &mut Vec<u8>) {
 
 fn put_rules(rules: DeliveryRules, out: &mut Vec<u8>) {
     put_varint(rules.delivery_limit.into(), out);
-    out.push(rules.has_dead_letter_queue.into());
+    let dead_letter_flag = if rules.has_dead_letter_queue { HAS_DEAD_LETTER_QUEUE } else { 0 };
+    let backoff_flag = if rules.backoff_start_ms.is_some() { HAS_BACKOFF } else { 0 };
+    out.push(dead_letter_flag | backoff_flag);
     put_varint(rules.max_in_flight.into(), out);
+    if let Some(time_ms) = rules.backoff_start_ms {
+        put_varint(time_ms, out);
+    }
 }
 
 /// Decodes a command of one of the [`KINDS`], or returns `None` if it is invalid.
@@ -314,24 +338,33 @@ fn read_flag(reader: &mut ByteReader<'_>) -> Option<bool> {
 }
 
 fn read_rules(reader: &mut ByteReader<'_>) -> Option<DeliveryRules> {
+    let delivery_limit = u16::try_from(reader.varint()?).ok()?;
+    let flags =
+        reader.byte().filter(|flags| flags & !(HAS_DEAD_LETTER_QUEUE | HAS_BACKOFF) == 0)?;
     Some(DeliveryRules {
-        delivery_limit: u16::try_from(reader.varint()?).ok()?,
-        has_dead_letter_queue: read_flag(reader)?,
+        delivery_limit,
+        has_dead_letter_queue: flags & HAS_DEAD_LETTER_QUEUE != 0,
         max_in_flight: reader.varint32()?,
+        backoff_start_ms: if flags & HAS_BACKOFF == 0 { None } else { Some(reader.varint()?) },
     })
 }
 
 #[cfg(test)]
 pub(super) fn sample_actions() -> [ShareAction<'static>; 7] {
-    let rules =
-        DeliveryRules { delivery_limit: 5, has_dead_letter_queue: true, max_in_flight: 300 };
+    let rules = DeliveryRules {
+        delivery_limit: 5,
+        has_dead_letter_queue: true,
+        max_in_flight: 300,
+        backoff_start_ms: None,
+    };
+    let with_backoff = DeliveryRules { backoff_start_ms: Some(1 << 40), ..rules };
     let ranges = ShareRanges { encoded: &[5, 1, 0, 0, 2, 7] };
     let dead_letters = Some(DeadLetters { log: "d", payload: b"p", count: 2 });
     [
         ShareAction::Seek { offset: 300, if_absent: true },
         ShareAction::Update { member: "m", session: 1 << 60, rules, budget: 300, ranges },
         ShareAction::Release { locks: LockSelector::Session(300), rules },
-        ShareAction::Release { locks: LockSelector::UpTo(300), rules },
+        ShareAction::Release { locks: LockSelector::UpTo(300), rules: with_backoff },
         ShareAction::Archive { ranges, dead_letters },
         ShareAction::Archive { ranges, dead_letters: None },
         ShareAction::Delete,

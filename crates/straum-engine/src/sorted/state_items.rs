@@ -41,6 +41,7 @@ const AVAILABLE: u8 = 0;
 const ACQUIRED: u8 = 1;
 const EXHAUSTED: u8 = 2;
 const REJECTED: u8 = 3;
+const DELAYED: u8 = 4;
 
 pub(crate) fn put_committed_offset(
     key: &[u8],
@@ -117,6 +118,10 @@ pub(crate) fn put_share_partition(key: &[u8], share: &SharePartition, out: &mut 
             }
             RecordState::Archiving { was_rejected: false } => out.push(EXHAUSTED),
             RecordState::Archiving { was_rejected: true } => out.push(REJECTED),
+            RecordState::Delayed { since_ms } => {
+                out.push(DELAYED);
+                put_varint(*since_ms, out);
+            }
         }
     }
 }
@@ -188,6 +193,7 @@ fn restore_share_partition(reader: &mut ByteReader<'_>, state: &mut State) -> Op
                 session: reader.varint()?,
                 member: reader.string()?.into(),
             })),
+            DELAYED => RecordState::Delayed { since_ms: reader.varint()? },
             EXHAUSTED => RecordState::Archiving { was_rejected: false },
             REJECTED => RecordState::Archiving { was_rejected: true },
             _ => return None,

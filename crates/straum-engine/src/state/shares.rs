@@ -27,6 +27,8 @@ pub struct SharePartition {
     in_flight: u64,
     /// The number of available records in `runs`.
     available: u64,
+    /// The number of delayed records in `runs`.
+    delayed: u64,
     /// The sum of the runs' [weights](ShareRun::weight). Invariant: at least the number of runs,
     /// and at most `in_flight`.
     weight: u64,
@@ -55,6 +57,11 @@ pub struct ShareRun {
 pub enum RecordState {
     /// It can be acquired again.
     Available,
+    /// It was released, and waits for the end of its retry backoff.
+    Delayed {
+        /// When the backoff began, in Unix milliseconds.
+        since_ms: u64,
+    },
     /// A session holds it.
     Acquired(Arc<ShareLock>),
     /// It was given up, and waits for its dead letter.
@@ -91,6 +98,10 @@ impl ShareRun {
         if self.state == RecordState::Available { self.count() } else { 0 }
     }
 
+    fn delayed_count(&self) -> u64 {
+        if matches!(self.state, RecordState::Delayed { .. }) { self.count() } else { 0 }
+    }
+
     /// Returns the number of runs that this run can become without an acquisition. Acknowledgements
     /// can split a locked run anywhere. A run in any other state only shrinks from its start.
     fn weight(&self) -> u64 {
@@ -125,6 +136,11 @@ impl SharePartition {
         self.available
     }
 
+    /// Returns the number of in-flight records that wait for the end of their retry backoff.
+    pub fn delayed_count(&self) -> u64 {
+        self.delayed
+    }
+
     /// Returns how many records can be acquired, given the group's
     /// [allowance](crate::Engine::in_flight_allowance). However scarce memory is, the records can
     /// be worked off one at a time, in order.
@@ -140,6 +156,13 @@ impl SharePartition {
     /// Returns the in-flight records, in offset order.
     pub fn runs(&self) -> impl Iterator<Item = &ShareRun> {
         self.runs.values()
+    }
+
+    /// Returns the in-flight records that can be acquired again, in offset order.
+    pub fn available_runs(&self) -> impl Iterator<Item = &ShareRun> {
+        // Usually there are none, but there may be very many delayed runs.
+        let runs = self.runs().take_while(|_| self.available > 0);
+        runs.filter(|run| run.state == RecordState::Available)
     }
 
     /// Returns the number of [runs](Self::runs).
@@ -226,7 +249,7 @@ impl SharePartition {
         allowance: u64,
     ) -> Result<(), Outcome> {
         let mut next_offset = self.next_offset;
-        let mut in_flight = self.in_flight;
+        let mut in_flight = self.in_flight - self.delayed;
         let mut acquired = 0_u64;
         let mut result = Ok(());
         let affordable = self.affordable_count(allowance);
@@ -257,6 +280,9 @@ impl SharePartition {
                 Transition::Acquire(count) => self.all(&offsets, |run| {
                     run.state == RecordState::Available && run.delivery_count == count
                 }),
+                Transition::EndBackoff(count) => self.all(&offsets, |run| {
+                    matches!(run.state, RecordState::Delayed { .. }) && run.delivery_count == count
+                }),
                 Transition::Archive => {
                     self.all(&offsets, |run| matches!(run.state, RecordState::Archiving { .. }))
                 }
@@ -278,6 +304,10 @@ impl SharePartition {
         lock: Option<&Arc<ShareLock>>,
         rules: DeliveryRules,
     ) -> Outcome {
+        let released = match rules.backoff_start_ms {
+            Some(since_ms) => RecordState::Delayed { since_ms },
+            None => RecordState::Available,
+        };
         let mut changed = 0_u64;
         let mut exhausted = 0_u64;
         for (offsets, transition) in ranges {
@@ -296,8 +326,9 @@ impl SharePartition {
                     Transition::Skip if run.state != RecordState::Available => Some(run.state),
                     Transition::Skip | Transition::Accept | Transition::Archive => None,
                     Transition::Release if run.delivery_count < rules.delivery_limit => {
-                        Some(RecordState::Available)
+                        Some(released.clone())
                     }
+                    Transition::EndBackoff(_) => Some(RecordState::Available),
                     Transition::Release => {
                         exhausted += run.count();
                         give_up(false)
@@ -333,6 +364,7 @@ impl SharePartition {
         }
         self.in_flight -= runs.iter().map(ShareRun::count).sum::<u64>();
         self.available -= runs.iter().map(ShareRun::available_count).sum::<u64>();
+        self.delayed -= runs.iter().map(ShareRun::delayed_count).sum::<u64>();
         self.weight -= runs.iter().map(ShareRun::weight).sum::<u64>();
         runs
     }
@@ -355,6 +387,7 @@ impl SharePartition {
         debug_assert_eq!(self.overlapping(&run.offsets).next(), None, "runs are disjoint");
         self.in_flight += run.count();
         self.available += run.available_count();
+        self.delayed += run.delayed_count();
         let Range { start, end } = run.offsets;
         let is_equal = |other: &ShareRun| {
             other.delivery_count == run.delivery_count && other.state == run.state
@@ -380,7 +413,7 @@ impl SharePartition {
 
     /// Returns whether the counters and the index are consistent with the number of runs.
     fn has_plausible_counts(&self) -> bool {
-        self.available <= self.in_flight
+        self.available + self.delayed <= self.in_flight
             && (self.runs.len() as u64..=self.in_flight).contains(&self.weight)
             && self.locked.len() <= self.runs.len()
     }
@@ -544,6 +577,11 @@ mod tests {
     }
 
     impl Model {
+        fn undelayed_count(&self) -> usize {
+            let states = self.records.values().map(|(_, state)| state);
+            states.filter(|state| !matches!(state, RecordState::Delayed { .. })).count()
+        }
+
         /// Returns `None` if the transition is not allowed.
         fn step(
             &mut self,
@@ -568,6 +606,10 @@ mod tests {
                 (T::Accept, _) if is_held => None,
                 (T::Renew, _) if is_held => Some((count, S::Acquired(Arc::clone(lock)))),
                 (T::Release, _) if is_held && count < rules.delivery_limit => {
+                    let delayed = rules.backoff_start_ms.map(|since_ms| S::Delayed { since_ms });
+                    Some((count, delayed.unwrap_or(S::Available)))
+                }
+                (T::EndBackoff(expected), S::Delayed { .. }) if expected == count => {
                     Some((count, S::Available))
                 }
                 (T::Release | T::Reject, _) if is_held => rules
@@ -589,12 +631,14 @@ mod tests {
         use Transition as T;
         let in_flight = rng.choice(&model.records).map(|(offset, _)| *offset);
         let mut end = in_flight.filter(|_| rng.u8(..4) > 0).unwrap_or(model.next_offset);
-        let transitions = [T::Skip, T::Accept, T::Release, T::Reject, T::Renew, T::Archive];
+        let end_backoff = T::EndBackoff(rng.u16(1..3));
+        let transitions =
+            [T::Skip, T::Accept, T::Release, T::Reject, T::Renew, T::Archive, end_backoff];
         let mut range = || {
             let start = end + u64::from(rng.u8(..8) == 0);
             end = start + rng.u64(1..5);
             let acquisition = T::Acquire(rng.u16(..3));
-            (start..end, transitions.get(rng.usize(..10)).copied().unwrap_or(acquisition))
+            (start..end, transitions.get(rng.usize(..11)).copied().unwrap_or(acquisition))
         };
         let ranges = [range(), range()];
         ranges[..rng.usize(1..=2)].into()
@@ -611,8 +655,12 @@ mod tests {
         for _ in 0..scaled(30_000) {
             let session = rng.u64(..2);
             let has_dead_letter_queue = rng.bool();
-            let rules =
-                DeliveryRules { delivery_limit: 3, has_dead_letter_queue, max_in_flight: 24 };
+            let rules = DeliveryRules {
+                delivery_limit: 3,
+                has_dead_letter_queue,
+                max_in_flight: 24,
+                backoff_start_ms: (rng.u8(..4) == 0).then(|| rng.u64(..2)),
+            };
             let lock =
                 Arc::new(ShareLock { id: state.last_version + 1, session, member: "m".into() });
             if rng.u8(..40) == 0 {
@@ -645,7 +693,7 @@ mod tests {
                     .count();
                 let is_allowed = steps.all(|(offset, transition)| {
                     changed.step(offset, transition, &lock, rules).is_some()
-                }) && (added == 0 || model.records.len() + added <= 24);
+                }) && (added == 0 || model.undelayed_count() + added <= 24);
                 assert_eq!(
                     matches!(outcome, Outcome::RecordsChanged { .. }),
                     is_allowed,
@@ -688,8 +736,12 @@ mod tests {
     fn dead_letters_are_appended_once_and_only_with_the_state_change() {
         let mut state = State::default();
         let mut buffer = Vec::new();
-        let rules =
-            DeliveryRules { delivery_limit: 2, has_dead_letter_queue: true, max_in_flight: 9 };
+        let rules = DeliveryRules {
+            delivery_limit: 2,
+            has_dead_letter_queue: true,
+            max_in_flight: 9,
+            backoff_start_ms: None,
+        };
         apply(&mut state, ShareAction::Seek { offset: 0, if_absent: false });
         for transition in [Transition::Acquire(0), Transition::Reject] {
             let ranges = ShareRanges::encode(&[(0..2, transition)], &mut buffer);

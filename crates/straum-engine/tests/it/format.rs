@@ -244,8 +244,12 @@ fn sort_single_entry(
     vec![(WAL, wal), (SORTED, read_file(files, SORTED)), (WAL_AT_1, read_file(files, WAL_AT_1))]
 }
 
-const SHARE_RULES: DeliveryRules =
-    DeliveryRules { delivery_limit: 2, has_dead_letter_queue: true, max_in_flight: 200 };
+const SHARE_RULES: DeliveryRules = DeliveryRules {
+    delivery_limit: 2,
+    has_dead_letter_queue: true,
+    max_in_flight: 200,
+    backoff_start_ms: None,
+};
 
 fn apply_share_action(engine: &mut SimulatedEngine, group: &str, action: ShareAction<'_>) {
     let outcome = engine.apply(&Command::Share(ShareCommand { group, log: "k", action })).unwrap();

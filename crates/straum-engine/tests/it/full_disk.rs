@@ -192,6 +192,7 @@ fn state_change(kind: usize, name: &str) -> (WriteBatch, Command<'_>) {
                 delivery_limit: 5,
                 has_dead_letter_queue: false,
                 max_in_flight: 30,
+                backoff_start_ms: None,
             };
             for transitions in [vec![(0..24, Transition::Acquire(0))], renewals.collect()] {
                 let member = &"m".repeat(36);

@@ -11,8 +11,12 @@ use straum_test_scale::scaled;
 
 use crate::common::{DELETE_TOPIC, PARTITIONS, PUT_TOPIC, now, open, options};
 
-const RULES: DeliveryRules =
-    DeliveryRules { delivery_limit: 2, has_dead_letter_queue: true, max_in_flight: 30 };
+const RULES: DeliveryRules = DeliveryRules {
+    delivery_limit: 2,
+    has_dead_letter_queue: true,
+    max_in_flight: 30,
+    backoff_start_ms: None,
+};
 
 /// Returns a command that has a fair chance to succeed in the engine's state.
 pub(crate) fn random_command<'a, F: FileSystem>(

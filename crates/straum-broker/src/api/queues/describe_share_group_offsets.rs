@@ -14,6 +14,8 @@ use kafka_protocol::messages::describe_share_group_offsets_response::{
 use kafka_protocol::messages::{
     DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse, GroupId,
 };
+use straum_engine::SharePartition;
+use straum_protocol::status::{DELAYED_RECORDS_TAG, DelayedRecords};
 
 use crate::api::call::RequestContext;
 use crate::api::coordinator::{CoordinatorRequest, Reply, ReplyResult};
@@ -23,6 +25,7 @@ use crate::api::wire::saturating_i64;
 use crate::broker::Broker;
 use crate::broker::coordination::CoordinatorContext;
 use crate::groups::lag::retained_offsets;
+use crate::metadata::registers::to_json;
 
 pub(crate) fn handle(
     coordinator: &mut CoordinatorContext<'_>,
@@ -102,7 +105,17 @@ fn read_partition(
     };
     let Some(share) = broker.engine().share_partition(group, log) else { return unknown };
     let retained = retained_offsets(broker.engine(), log);
+    let delayed = delayed_records(broker, group, share);
+    let tagged_fields = delayed.map(|delayed| (DELAYED_RECORDS_TAG, to_json(&delayed).into()));
     unknown
+        .with_unknown_tagged_fields(tagged_fields.into_iter().collect())
         .with_start_offset(saturating_i64(share.start_offset(retained.start)))
         .with_lag(saturating_i64(share.lag(retained)))
+}
+
+fn delayed_records(broker: &Broker, group: &str, share: &SharePartition) -> Option<DelayedRecords> {
+    let count = Some(share.delayed_count()).filter(|count| *count > 0)?;
+    let backoff = broker.image().group_settings(group).share.retry_backoff;
+    let ends_ms = share.runs().filter_map(|run| backoff.end_ms(run));
+    Some(DelayedRecords { count, next_retry_ms: ends_ms.min()? })
 }

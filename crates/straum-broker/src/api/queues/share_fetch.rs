@@ -77,6 +77,10 @@ const ACKNOWLEDGE_RENEW: i8 = 4;
 /// The maximum number of partitions that one fetch acquires records in.
 const MAX_CLAIMS: usize = 64;
 
+/// The number of delayed records at which a share-partition stops delivering new ones. It bounds the
+/// work of a sweep, and the size of the share-partition in a snapshot.
+const MAX_DELAYED_RECORDS: u64 = 100_000;
+
 /// How long a fetch waits for another one to finish reading the same partition.
 const MAX_TURN_WAIT: Duration = Duration::from_secs(1);
 
@@ -286,7 +290,7 @@ impl Update {
     /// different connections may be reordered.
     fn build(mut self, broker: &Broker, batch: &mut WriteBatch) -> Proposal {
         let group = &self.group;
-        let rules = delivery_rules(&group.settings);
+        let rules = delivery_rules(&group.settings, broker.wall_clock_ms());
         let budget = in_flight_budget(broker.state_limit_bytes());
         let push = |batch: &mut WriteBatch, log: &str, transitions: &Transitions| {
             let mut buffer = Vec::new();
@@ -340,13 +344,15 @@ impl Group {
     fn capacity(&self, broker: &Broker, share: &SharePartition, accepted: u64) -> Capacity {
         let budget = in_flight_budget(broker.state_limit_bytes());
         let allowance = broker.engine().in_flight_allowance(&self.id, budget);
-        let accepted = accepted.min(share.in_flight_count());
+        let undelayed = share.in_flight_count() - share.delayed_count();
+        let accepted = accepted.min(undelayed);
         // Beyond the budget, no new record is acquired until the released records have been
         // delivered again. Otherwise the released records would pile up.
-        let must_shrink = allowance == 0 && share.available_count() > 0;
+        let must_shrink = allowance == 0 && share.available_count() + share.delayed_count() > 0
+            || share.delayed_count() >= MAX_DELAYED_RECORDS;
         let max_in_flight = if must_shrink { 0 } else { u64::from(self.settings.max_in_flight) };
         Capacity {
-            new: max_in_flight.saturating_sub(share.in_flight_count() - accepted),
+            new: max_in_flight.saturating_sub(undelayed - accepted),
             total: share.affordable_count(allowance) + accepted,
         }
     }

@@ -6,7 +6,10 @@ use super::ValidValues::{
     self, Bool, DeadLetterTopic, False, HostCounts, Int, List, Long, MinusOneOr, OneOf, Rate,
     Ratio, Replicas, ResetStrategy, Text, TextList,
 };
-use super::{CLEANER_ENABLE, ConfigDef, DISKLESS_ENABLE, MAX_GROUP_MEMBERS};
+use super::{
+    CLEANER_ENABLE, ConfigDef, DISKLESS_ENABLE, MAX_GROUP_MEMBERS, RETRY_BACKOFF_MAX_MS,
+    RETRY_BACKOFF_MS,
+};
 use crate::metadata::topics::MAX_PARTITIONS;
 
 const fn topic_and_broker_def(
@@ -477,6 +480,23 @@ pub const CONFIG_DEFS: &[ConfigDef] = &[
         "true",
         Bool,
         Supported("Whether members of a share group may renew their locks on records (KIP-1222)."),
+    ),
+    group_only_def(
+        RETRY_BACKOFF_MAX_MS,
+        "3600000",
+        Int(0..=i32::MAX),
+        Supported(
+            "The longest delay before a share group delivers a record again, in milliseconds.",
+        ),
+    ),
+    group_only_def(
+        RETRY_BACKOFF_MS,
+        "0",
+        Int(0..=i32::MAX),
+        Supported(
+            "The delay before a share group delivers a record for the second time, in \
+             milliseconds. It doubles with each further delivery. Needs cluster version 2.",
+        ),
     ),
     group_and_broker_def(
         "share.session.timeout.ms",

@@ -460,7 +460,12 @@ fn corrupt_trailer_does_not_take_the_last_version_below_a_lock() {
     let log = &topic_log(1, 0);
     let mut buffer = Vec::new();
     let share = |action| Command::Share(ShareCommand { group: "g", log, action });
-    let rules = DeliveryRules { delivery_limit: 5, has_dead_letter_queue: false, max_in_flight: 9 };
+    let rules = DeliveryRules {
+        delivery_limit: 5,
+        has_dead_letter_queue: false,
+        max_in_flight: 9,
+        backoff_start_ms: None,
+    };
     let ranges = ShareRanges::encode(&[(0..1, Transition::Acquire(0))], &mut buffer);
     let acquire = share(ShareAction::Update { member: "m", session: 1, rules, budget: 99, ranges });
     journal.append(log, b"p0");

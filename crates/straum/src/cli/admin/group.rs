@@ -14,6 +14,7 @@ use straum_client::{Client, TopicPartition, require_all};
 use super::output::{Output, Table, count, or_none, or_unknown, quoted_list};
 use super::values::{self, ConfigChange, config_changes};
 use super::{Action, AdminError, Confirmation, Result};
+use crate::cli::time::format_time;
 
 pub(in crate::cli) const EXAMPLES: &str = "
   # Find the groups that lag, and the member that is responsible
@@ -42,6 +43,7 @@ pub enum GroupAction {
     ///
     /// In an assigned partition without a committed offset, all records count as lag. A share
     /// group has a start offset instead, from its first fetch on, and its unfinished records count.
+    /// Those that wait for a retry backoff are listed with the time of the next retry.
     Describe {
         /// The group.
         group: String,
@@ -214,6 +216,9 @@ async fn describe(client: &Client, output: &mut Output, id: &str) -> Result {
     let partition_table =
         if group.is_share() { share_partition_table } else { consumer_partition_table };
     table.append(&partition_table(group));
+    if group.partitions.iter().any(|entry| entry.delayed.is_some()) {
+        table.append(&delayed_records_table(group));
+    }
 
     if !group.members.is_empty() {
         let mut rows = Table::new(["MEMBER-ID", "CLIENT-ID", "HOST", "PARTITIONS"]);
@@ -251,6 +256,21 @@ fn consumer_partition_table(group: &Group) -> Table {
             &or_unknown(entry.lag),
             &or_none(owner.map(|member| &member.client_id)),
             &or_none(owner.map(|member| &member.host)),
+        ]);
+    }
+    rows
+}
+
+fn delayed_records_table(group: &Group) -> Table {
+    let mut rows = Table::new(["TOPIC", "PARTITION", "IN-BACKOFF", "NEXT-RETRY"]);
+    for entry in &group.partitions {
+        let Some(delayed) = entry.delayed else { continue };
+        let next_retry = format_time(delayed.next_retry_ms);
+        rows.row(&[
+            &entry.partition.topic,
+            &entry.partition.partition,
+            &delayed.count,
+            &next_retry,
         ]);
     }
     rows

@@ -15,10 +15,9 @@ use straum_protocol::batch;
 use straum_protocol::record_content::RecordContent;
 use straum_protocol::records::{Decompressor, RecordIter};
 
-use super::output::{
-    Printer, command_json, format_log, format_range, format_time, positions_json, with_log,
-};
+use super::output::{Printer, command_json, format_log, format_range, positions_json, with_log};
 use crate::cli::json_record::{write_json_bytes, write_json_headers};
+use crate::cli::time::format_time;
 
 /// The size up to which a batch is decompressed, in bytes. No broker accepts a larger one.
 const MAX_BATCH_BYTES: usize = 100 << 20;

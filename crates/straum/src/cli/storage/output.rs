@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::io::{self, Write};
 use std::ops::Range;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
@@ -11,8 +11,7 @@ use straum_engine::admin::{
     CommandSummary, CopyReport, DumpItem, LogName, Loss, Quarantine, Report, Rollback,
 };
 
-/// The end of the year 9999, after which RFC 3339 has no times.
-const MAX_FORMATTED_TIME_MS: u64 = 253_402_300_799_999;
+use crate::cli::time::format_time;
 
 pub(super) struct Printer<W> {
     pub(super) out: W,
@@ -24,12 +23,6 @@ pub(super) fn format_range(range: &Range<u64>) -> String {
         last if last <= range.start => range.start.to_string(),
         last => format!("{} to {last}", range.start),
     }
-}
-
-/// Formats Unix milliseconds as in RFC 3339.
-pub(super) fn format_time(time_ms: u64) -> String {
-    let time = UNIX_EPOCH + Duration::from_millis(time_ms.min(MAX_FORMATTED_TIME_MS));
-    humantime::format_rfc3339_millis(time).to_string()
 }
 
 pub(super) fn format_log(log: &LogName) -> String {

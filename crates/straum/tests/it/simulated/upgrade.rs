@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kafka_protocol::error::ResponseError::InvalidUpdateVersion;
+use kafka_protocol::error::ResponseError::{InvalidConfig, InvalidUpdateVersion};
 use kafka_protocol::messages::MetadataRequest;
 use straum_broker::broker::{Broker, BrokerOptions};
 use straum_broker::metadata::cluster_version::{ClusterVersion, SupportedVersions};
@@ -14,7 +14,7 @@ use super::database::SimulatedDatabase;
 use super::load::Load;
 use super::member::{PARTITIONS, RebalanceProtocol};
 use super::{GROUPS, Simulation, broker_options};
-use crate::common::{api_versions_request, update_feature_request};
+use crate::common::{ConfigResource, api_versions_request, update_feature_request};
 
 const PORTS: [u16; 3] = [1, 2, 3];
 const OLD: u16 = 2;
@@ -184,4 +184,25 @@ fn changes_are_uploaded_within_the_interval_only_from_version_2() {
     simulation.stop(owner);
     simulation.advance(INTERVAL / 2);
     assert_ne!(segment_list(simulation, other), uploaded);
+}
+
+#[test]
+fn retry_backoff_needs_version_2() {
+    let mut simulation = Simulation::new(0);
+    let set_backoff = |simulation: &mut Simulation| {
+        let mut client = simulation.client(1);
+        simulation.wait_for(async move {
+            client.set_config(ConfigResource::Group("g"), "share.retry.backoff.ms", "1").await
+        })
+    };
+    let cluster_versions = SupportedVersions { min: 1, max: 1 };
+    simulation.start_broker_with(1, &[1], BrokerOptions { cluster_versions, ..broker_options() });
+    simulation.advance(Duration::from_secs(5));
+    simulation.stop(1);
+    simulation.start_broker_at(1);
+    simulation.advance(Duration::from_secs(20));
+
+    assert_eq!(set_backoff(&mut simulation).error_code, InvalidConfig.code());
+    assert_eq!(set_version(&mut simulation, 1, 2), None);
+    assert_eq!(set_backoff(&mut simulation).error_code, 0);
 }

@@ -7,9 +7,7 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use bytes::{BufMut, BytesMut};
-use straum_engine::{
-    AbortedTransaction, Offset, Payload, Payloads, RecordState, SharePartition, Transition,
-};
+use straum_engine::{AbortedTransaction, Offset, Payload, Payloads, SharePartition, Transition};
 use straum_protocol::aborted::AbortedBatchFilter;
 use straum_protocol::batch;
 use straum_protocol::records::{Decompressor, RecordIter};
@@ -153,7 +151,7 @@ impl Selection {
         reserved.sort_unstable_by_key(|offsets| offsets.start);
         let mut reserved = reserved.into_iter().peekable();
         let mut available = VecDeque::new();
-        for run in share.runs().filter(|run| run.state == RecordState::Available) {
+        for run in share.available_runs() {
             let Range { mut start, end } = run.offsets;
             while start < end && available.len() < MAX_RANGES {
                 while reserved.next_if(|taken| taken.end <= start).is_some() {}

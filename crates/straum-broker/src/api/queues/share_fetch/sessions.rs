@@ -535,7 +535,7 @@ impl ShareSession {
         let group = &*self.key.group;
         let mut batch = WriteBatch::default();
         image.require_group_configs(&mut batch, group);
-        let mut rules = delivery_rules(&image.group_settings(group).share);
+        let mut rules = delivery_rules(&image.group_settings(group).share, broker.wall_clock_ms());
         if is_closed_by_broker {
             rules.delivery_limit = DELIVERY_LIMIT_IF_CLOSED_BY_BROKER;
         }
