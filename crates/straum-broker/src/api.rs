@@ -13,6 +13,7 @@ mod duplicates;
 pub mod error_codes;
 mod errors;
 mod groups;
+mod home_broker;
 pub(crate) mod in_flight;
 mod queues;
 mod read;

@@ -12,7 +12,7 @@ use crate::api::call::{ApiCall, CloseConnection, HandlerFuture, RequestContext};
 use crate::api::error_codes::ResponseBody;
 use crate::broker::Broker;
 use crate::broker::work::run_in_slot;
-use crate::groups::share_members::Anchors;
+use crate::groups::share_members::QueueTopics;
 use crate::limits::memory::RequestMemory;
 use crate::metadata::image::MetadataImage;
 use crate::metadata::nodes::Node;
@@ -32,8 +32,8 @@ pub(crate) struct ClusterView<'a> {
     pub(crate) nodes: &'a [Node],
     /// The id of this broker.
     pub(crate) node_id: i32,
-    /// What determines the client's home broker, if it is a share consumer.
-    pub(crate) anchors: &'a Anchors,
+    /// The topics that clients with this principal and client id consume in share groups.
+    pub(crate) queue_topics: &'a QueueTopics,
 }
 
 /// A request asks for more than the largest response can hold.
@@ -171,14 +171,14 @@ impl ApiCall {
     ) -> Result<A, CloseConnection> {
         let build = Arc::new(build);
         self.retry_until_room(|| async {
-            let LiveBrokers { nodes, node_id, anchors } = self.live_brokers().await?;
+            let brokers = self.live_brokers().await?;
             let build = Arc::clone(&build);
             let context = self.context.clone();
             let server = Arc::clone(&self.server);
             let work = self.run_in_slot(move || {
                 let image = &server.broker.image();
-                let view = ClusterView { image, nodes: &nodes, node_id, anchors: &anchors };
-                build(&view, &context).map(|response| context.keep_response(response))
+                build(&brokers.view(image), &context)
+                    .map(|response| context.keep_response(response))
             });
             Ok(work.await??)
         })
@@ -207,7 +207,7 @@ impl ApiCall {
         let read = move |broker: &Broker| LiveBrokers {
             nodes: broker.live_nodes(&client),
             node_id: broker.node_id(),
-            anchors: broker.share_members().anchors(&client.principal, &client_id),
+            queue_topics: broker.share_members().queue_topics(&client.principal, &client_id),
         };
         Ok(self.server.broker.read_local(read).await?)
     }
@@ -229,6 +229,13 @@ pub(super) struct LiveBrokers {
     pub(super) nodes: Vec<Node>,
     /// The id of this broker.
     pub(super) node_id: i32,
-    /// What determines the client's home broker, if it is a share consumer.
-    pub(super) anchors: Anchors,
+    /// The topics that clients with this principal and client id consume in share groups.
+    pub(super) queue_topics: QueueTopics,
+}
+
+impl LiveBrokers {
+    pub(super) fn view<'a>(&'a self, image: &'a MetadataImage) -> ClusterView<'a> {
+        let Self { nodes, node_id, queue_topics } = self;
+        ClusterView { image, nodes, node_id: *node_id, queue_topics }
+    }
 }

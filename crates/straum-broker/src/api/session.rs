@@ -3,7 +3,7 @@
 
 use std::fmt::Display;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use kafka_protocol::messages::ApiKey;
 use kafka_protocol::protocol::StrBytes;
@@ -28,16 +28,35 @@ use crate::limits::pool::Permit;
 use crate::limits::rate_meters::Mute;
 use crate::metadata::clients::Client;
 
+/// What matters about the library that a client names in `ApiVersions` (KIP-511).
+#[derive(Clone, Copy, Debug)]
+pub(super) enum ClientLibrary {
+    /// Java or franz-go, whose producers keep their order when a leader changes.
+    IdempotentByDefault,
+    Other,
+}
+
+impl ClientLibrary {
+    pub(super) fn from_name(name: &str) -> Self {
+        if matches!(name, "apache-kafka-java" | "kgo") {
+            Self::IdempotentByDefault
+        } else {
+            Self::Other
+        }
+    }
+}
+
 /// The part of a [`Session`] that its requests share. A request or a queued job keeps this state
 /// alive after the connection has closed.
 #[derive(Debug, Default)]
 pub struct ConnectionState {
     pub(crate) producer_history: ProducerHistory,
+    pub(super) library: OnceLock<ClientLibrary>,
     /// The partition leaders that the client knows.
     pub(super) redirector: Redirector,
     /// The time until which a quota keeps the connection from being read.
     pub(crate) mute: Mute,
-    /// The share sessions that end with this connection.
+    /// The share sessions that belong to this connection.
     pub(super) share_sessions: ShareConnection,
     /// Set when no more requests are read. The client may have retried its pending requests on
     /// another connection.

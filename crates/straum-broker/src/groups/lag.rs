@@ -83,7 +83,7 @@ impl InFlightCounts {
             match run.state {
                 RecordState::Acquired(_) => counts.acquired += run.count(),
                 RecordState::Available | RecordState::Delayed { .. } => {
-                    counts.released += run.count()
+                    counts.released += run.count();
                 }
                 RecordState::Archiving { .. } => counts.archiving += run.count(),
             }

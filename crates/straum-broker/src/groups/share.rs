@@ -2,8 +2,6 @@
 //! that it subscribes to, so nothing is revoked and there is no rebalance. The state of records is
 //! not here but in the engine, and fetches do not depend on membership.
 
-use std::sync::Arc;
-
 use bytes::BufMut;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::share_group_describe_response::{self as described, DescribedGroup};
@@ -84,7 +82,7 @@ impl MemberState for ShareState {
 }
 
 /// Returns the topics in the register of a member's assignment, or `None` if it is malformed.
-pub(super) fn stored_topic_ids(assignment: &[u8], info: &MemberInfo) -> Option<Arc<[Uuid]>> {
+pub(super) fn stored_topic_ids(assignment: &[u8], info: &MemberInfo) -> Option<Box<[Uuid]>> {
     let state = ShareState::decode(assignment, info, 0)?;
     Some(state.assigned.ranges().iter().map(|range| range.topic).collect())
 }

@@ -1,19 +1,7 @@
-//! The members of all share groups, as every broker knows them from their registers, and the
-//! *home broker* of each.
-//!
-//! A share consumer is assigned all partitions, and fetches from each of their leaders. With several
-//! leaders, it takes jobs from all of them at once, or waits at those that have none. `Metadata`
-//! therefore names one leader to it for all partitions of its topics: its home broker. That is the
-//! ordinary leader of the first partition of one of these topics, the *anchor*. Consumers with the
-//! same topics share a home broker, so their acquisitions do not race between brokers.
-//!
-//! A `Metadata` request names no group, so the consumer is recognized by its principal and client
-//! id. Its address would not do, because a load balancer may give each connection another one.
+//! The members of all share groups, as every broker knows them from their registers.
 
-use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hash, RandomState};
-use std::iter;
 use std::sync::Arc;
 
 use straum_engine::Engine;
@@ -23,42 +11,17 @@ use super::member::MemberInfo;
 use super::multipart_values;
 use super::share::stored_topic_ids;
 use super::stored::{ASSIGNMENT_SUFFIX, GroupType, Reader, group_register};
-use crate::metadata::image::MetadataImage;
-use crate::metadata::nodes::{Node, leader};
 use crate::metadata::registers::GROUP_PREFIX;
 
-/// The anchor of each topic that a client consumes in a share group, by topic id.
+/// The topics that the members with one principal and client id consume. Cloning is cheap.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Anchors(Arc<HashMap<Uuid, Uuid>>);
+pub(crate) struct QueueTopics {
+    member_counts: Arc<HashMap<Uuid, usize>>,
+}
 
-impl Anchors {
-    /// Gives the topics of each subscription one anchor: that with the lowest id. Subscriptions
-    /// that overlap get the same anchor, since a topic can have only one.
-    fn of<'a>(subscriptions: impl Iterator<Item = &'a [Uuid]>) -> Self {
-        let find_root = |parents: &HashMap<Uuid, Uuid>, topic: Uuid| {
-            let parent_of = |child: &Uuid| parents.get(child).copied().filter(|id| id != child);
-            iter::successors(Some(topic), parent_of).last().unwrap_or(topic)
-        };
-        let mut parents = HashMap::new();
-        for topics in subscriptions {
-            let roots: Vec<_> = topics.iter().map(|topic| find_root(&parents, *topic)).collect();
-            let Some(&lowest) = roots.iter().min() else { continue };
-            parents.extend(roots.iter().chain(topics).map(|topic| (*topic, lowest)));
-        }
-        let anchors = parents.keys().map(|topic| (*topic, find_root(&parents, *topic)));
-        Self(Arc::new(anchors.collect()))
-    }
-
-    /// Returns the node id of the client's home broker for a topic, or `None` if the topic has its
-    /// ordinary leaders for this client.
-    pub(crate) fn home_broker(
-        &self,
-        topic: Uuid,
-        image: &MetadataImage,
-        nodes: &[Node],
-    ) -> Option<i32> {
-        let anchor = self.0.get(&topic).filter(|_| image.cluster_version().has_home_brokers())?;
-        leader(nodes, image.topic_by_id(*anchor)?, 0)
+impl QueueTopics {
+    pub(crate) fn contains(&self, topic: Uuid) -> bool {
+        self.member_counts.contains_key(&topic)
     }
 }
 
@@ -69,24 +32,16 @@ struct IndexedMember {
     id_hash: u64,
     /// The hash of the principal and the client id.
     client_hash: u64,
-    topics: Arc<[Uuid]>,
-}
-
-/// The members that have the same principal and client id.
-#[derive(Debug, Default)]
-struct ClientMembers {
-    /// The number of members, by their topics.
-    subscriptions: HashMap<Arc<[Uuid]>, usize>,
-    /// Computed on first use.
-    anchors: OnceCell<Anchors>,
+    topics: Box<[Uuid]>,
 }
 
 /// An index of the registers of share groups.
 #[derive(Debug, Default)]
 pub(crate) struct ShareMembers {
     by_register: HashMap<Box<str>, IndexedMember>,
-    by_client: HashMap<u64, ClientMembers>,
-    /// The number of members with each [`IndexedMember::id_hash`]. It is 2 only within an update.
+    by_client: HashMap<u64, QueueTopics>,
+    /// The number of members with each [`IndexedMember::id_hash`]. A member that rejoins gets a
+    /// new register, which may be applied before the removal of its old one.
     id_counts: HashMap<u64, usize>,
     hasher: RandomState,
 }
@@ -106,16 +61,12 @@ impl ShareMembers {
             return;
         }
         let register = register.strip_suffix(ASSIGNMENT_SUFFIX).unwrap_or(register);
-        // Counting the new value first preserves the anchors if the topics are the same.
-        let previous = match self.read_member(engine, register) {
-            Some(member) => {
-                self.count(&member);
-                self.by_register.insert(register.into(), member)
-            }
-            None => self.by_register.remove(register),
-        };
-        if let Some(previous) = previous {
+        if let Some(previous) = self.by_register.remove(register) {
             self.uncount(&previous);
+        }
+        if let Some(member) = self.read_member(engine, register) {
+            self.count(&member);
+            self.by_register.insert(register.into(), member);
         }
     }
 
@@ -140,21 +91,19 @@ impl ShareMembers {
 
     fn count(&mut self, member: &IndexedMember) {
         *self.id_counts.entry(member.id_hash).or_default() += 1;
-        let client = self.by_client.entry(member.client_hash).or_default();
-        let count = client.subscriptions.entry(Arc::clone(&member.topics)).or_default();
-        *count += 1;
-        if *count == 1 {
-            client.anchors.take();
+        for topic in &member.topics {
+            let client = self.by_client.entry(member.client_hash).or_default();
+            *Arc::make_mut(&mut client.member_counts).entry(*topic).or_default() += 1;
         }
     }
 
     fn uncount(&mut self, member: &IndexedMember) {
         decrement(&mut self.id_counts, &member.id_hash);
-        let client = self.by_client.get_mut(&member.client_hash).expect("the member was counted");
-        if decrement(&mut client.subscriptions, &member.topics) == 0 {
-            client.anchors.take();
+        let Some(client) = self.by_client.get_mut(&member.client_hash) else { return };
+        for topic in &member.topics {
+            decrement(Arc::make_mut(&mut client.member_counts), topic);
         }
-        if client.subscriptions.is_empty() {
+        if client.member_counts.is_empty() {
             self.by_client.remove(&member.client_hash);
         }
     }
@@ -164,40 +113,17 @@ impl ShareMembers {
         self.id_counts.contains_key(&self.hash(&group_register(group), member))
     }
 
-    /// Returns the anchors of a client. There are none unless it is a member of a share group.
-    pub(crate) fn anchors(&self, principal: &str, client_id: &str) -> Anchors {
-        let Some(client) = self.by_client.get(&self.hash(principal, client_id)) else {
-            return Anchors::default();
-        };
-        let subscriptions = client.subscriptions.keys().map(|topics| &**topics);
-        client.anchors.get_or_init(|| Anchors::of(subscriptions)).clone()
+    /// Returns the topics that clients with this principal and id consume in share groups.
+    pub(crate) fn queue_topics(&self, principal: &str, client_id: &str) -> QueueTopics {
+        self.by_client.get(&self.hash(principal, client_id)).cloned().unwrap_or_default()
     }
 }
 
-/// Decrements a count, removes it at zero, and returns it.
-fn decrement<K: Eq + Hash>(counts: &mut HashMap<K, usize>, key: &K) -> usize {
-    let count = counts.get_mut(key).expect("the key was counted");
+/// Decrements a count, and removes it at zero.
+fn decrement<K: Eq + Hash>(counts: &mut HashMap<K, usize>, key: &K) {
+    let Some(count) = counts.get_mut(key) else { unreachable!("the key was counted") };
     *count -= 1;
-    let remaining = *count;
-    if remaining == 0 {
+    if *count == 0 {
         counts.remove(key);
-    }
-    remaining
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn overlapping_subscriptions_share_an_anchor_in_any_order() {
-        let mut subscriptions =
-            [[1, 2], [3, 4], [2, 4], [5, 6]].map(|ids| ids.map(Uuid::from_u128));
-        for seed in 0..20 {
-            fastrand::Rng::with_seed(seed).shuffle(&mut subscriptions);
-            let Anchors(anchors) = Anchors::of(subscriptions.iter().map(|topics| &topics[..]));
-            let anchor_of = |id| anchors[&Uuid::from_u128(id)].as_u128();
-            assert_eq!([1, 2, 3, 4, 5, 6].map(anchor_of), [1, 1, 1, 1, 5, 5]);
-        }
     }
 }

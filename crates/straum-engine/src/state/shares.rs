@@ -104,8 +104,12 @@ impl ShareRun {
 
     /// Returns the number of runs that this run can become without an acquisition. Acknowledgements
     /// can split a locked run anywhere. A run in any other state only shrinks from its start.
+    /// A delayed run stays charged for its records, so that their retries are affordable.
     fn weight(&self) -> u64 {
-        if matches!(self.state, RecordState::Acquired(_)) { self.count() } else { 1 }
+        match self.state {
+            RecordState::Acquired(_) | RecordState::Delayed { .. } => self.count(),
+            RecordState::Available | RecordState::Archiving { .. } => 1,
+        }
     }
 
     /// Returns whether the records are under one of these locks.

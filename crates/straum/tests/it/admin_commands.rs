@@ -161,6 +161,21 @@ async fn stuck_consumer_is_found_and_reset() {
 
 #[tokio::test]
 #[ignore = "slow"]
+async fn records_in_backoff_are_described() {
+    let cluster = Cluster::start(1, &[]);
+    cluster.run("straum topic create t; seq 5 | straum topic produce t");
+    cluster.run(
+        "straum group alter g -c share.retry.backoff.ms=1h -c share.auto.offset.reset=earliest",
+    );
+    cluster.client().await.join_and_acquire("g", "m").await; // Its disconnect releases the records.
+    while cluster.json("group describe g")["partitions"][0]["delayed"]["count"] != 5 {
+        tokio::task::yield_now().await;
+    }
+    assert!(cluster.run("straum group describe g").contains("NEXT-RETRY"));
+}
+
+#[tokio::test]
+#[ignore = "slow"]
 async fn share_group_is_configured_described_reset_and_deleted() {
     let cluster = Cluster::start(1, &[]);
     cluster.run("straum topic create t --partitions 2");

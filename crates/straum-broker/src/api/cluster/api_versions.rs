@@ -10,6 +10,7 @@ use kafka_protocol::messages::{ApiVersionsRequest, ApiVersionsResponse};
 use kafka_protocol::protocol::StrBytes;
 
 use crate::api::call::{ApiCall, CloseConnection, PendingResponse, ResponseResult, ready_response};
+use crate::api::session::ClientLibrary;
 use crate::api::{APIS, ApiSpec};
 use crate::broker::handle::BrokerHandle;
 use crate::metadata::cluster_version::ClusterVersion;
@@ -35,6 +36,8 @@ pub(crate) fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection>
                 .with_error_code(ResponseError::InvalidRequest.code());
             return Ok(ready_response(call.response_framer().encode(&response)));
         }
+        let library = ClientLibrary::from_name(&request.client_software_name);
+        call.context.connection_state.library.get_or_init(|| library);
     }
     Ok(ready_response(call.response_framer().encode(&build_response(&call.server.broker))))
 }

@@ -3,7 +3,6 @@
 //! is nothing to acquire, the acknowledgements are written at once and the request then waits.
 
 mod messages;
-mod redirect;
 pub(crate) mod selection;
 pub(crate) mod sessions;
 pub(crate) mod start_offsets;
@@ -35,6 +34,7 @@ use self::selection::{
 use self::sessions::{FINAL_EPOCH, INITIAL_EPOCH, ShareSession};
 use crate::api::call::{ApiCall, CloseConnection, PendingResponse, RequestContext, ResponseResult};
 use crate::api::errors::to_error_code;
+use crate::api::home_broker;
 use crate::api::read::{NoRoom, keep_if_room};
 use crate::api::records::fetch::{MAX_FETCH_BYTES, MAX_WAIT, MIN_FETCH_BYTES};
 use crate::api::records::remote_prefetch;
@@ -80,6 +80,9 @@ const MAX_CLAIMS: usize = 64;
 /// The number of delayed records at which a share-partition stops delivering new ones. It bounds the
 /// work of a sweep, and the size of the share-partition in a snapshot.
 const MAX_DELAYED_RECORDS: u64 = 100_000;
+
+/// New records leave up to this fraction of the in-flight budget to the retries of delayed records.
+const RETRY_RESERVE_DIVISOR: u64 = 32;
 
 /// How long a fetch waits for another one to finish reading the same partition.
 const MAX_TURN_WAIT: Duration = Duration::from_secs(1);
@@ -348,11 +351,16 @@ impl Group {
         let accepted = accepted.min(undelayed);
         // Beyond the budget, no new record is acquired until the released records have been
         // delivered again. Otherwise the released records would pile up.
-        let must_shrink = allowance == 0 && share.available_count() + share.delayed_count() > 0
-            || share.delayed_count() >= MAX_DELAYED_RECORDS;
+        let must_shrink = allowance == 0 && share.available_count() > 0;
         let max_in_flight = if must_shrink { 0 } else { u64::from(self.settings.max_in_flight) };
+        let below_limit = max_in_flight.saturating_sub(undelayed - accepted);
+        let beside_delayed = match share.delayed_count() {
+            0 => u64::MAX,
+            MAX_DELAYED_RECORDS.. => 0,
+            delayed => allowance.saturating_sub(delayed.min(budget / RETRY_RESERVE_DIVISOR)),
+        };
         Capacity {
-            new: max_in_flight.saturating_sub(undelayed - accepted),
+            new: below_limit.min(beside_delayed),
             total: share.affordable_count(allowance) + accepted,
         }
     }
@@ -555,11 +563,12 @@ impl<'a> Exchange<'a> {
     /// Fails all partitions if the client should fetch them from its home broker. Its
     /// acknowledgements are written anyway.
     async fn redirect_if_misdirected(&mut self) -> Result<(), CloseConnection> {
-        if self.partitions.is_empty() || self.session.is_route_confirmed() {
+        if self.partitions.is_empty() || !self.session.may_be_redirected() {
             return Ok(());
         }
-        if !Box::pin(redirect::is_misdirected(self.call, &self.partitions)).await? {
-            self.session.confirm_route();
+        let is_refused = Box::pin(home_broker::is_misdirected(self.call, &self.partitions)).await?;
+        self.session.record_route(is_refused);
+        if !is_refused {
             return Ok(());
         }
         for id in mem::take(&mut self.partitions) {

@@ -17,6 +17,7 @@ use super::mutation_quota::MutationQuota;
 use super::replicas::replica_ids;
 use crate::api::call::{ApiCall, CloseConnection, RequestContext};
 use crate::api::errors::ApiError;
+use crate::api::home_broker;
 use crate::api::read::{ClusterView, ResponseTooLarge};
 use crate::api::wire::{LEADER_EPOCH, to_wire_string};
 use crate::api::write::{
@@ -26,6 +27,7 @@ use crate::auth::authorizer::Authorizer;
 use crate::metadata::acls::Resource;
 use crate::metadata::configs::TopicConfigs;
 use crate::metadata::image::MetadataImage;
+use crate::metadata::nodes::Node;
 use crate::metadata::topics::{self, ReplicaPlacement, Topic, is_valid_name};
 
 /// Kafka's value for authorized operations that were not requested.
@@ -86,8 +88,13 @@ fn build_response(
     creation_errors: &HashMap<TopicName, ResponseError>,
 ) -> Result<MetadataResponse, ResponseTooLarge> {
     let authorizer = context.authorizer(image);
+    let may_name_home = home_broker::may_be_named(context, request);
+    let describe = |topic: &Topic| {
+        let home = home_broker::for_topic(view, context, topic.id).filter(|_| may_name_home);
+        describe_topic(nodes, topic, home)
+    };
     let look_up = |requested: &MetadataRequestTopic| match find_topic(&authorizer, requested) {
-        Ok(topic) => describe_topic(view, topic),
+        Ok(topic) => describe(topic),
         Err(error) => {
             let error = requested
                 .name
@@ -104,7 +111,7 @@ fn build_response(
 
     let mut topics: Vec<_> = match &request.topics {
         Some(requested) => context.collect_entries(requested.iter().map(look_up))?,
-        None => authorizer.topics_from("").map(|topic| describe_topic(view, topic)).collect(),
+        None => authorizer.topics_from("").map(describe).collect(),
     };
     for topic in topics.iter_mut().filter(|_| request.include_topic_authorized_operations) {
         if let Some(name) = &topic.name
@@ -238,10 +245,13 @@ fn make_leader(replicas: &mut [BrokerId], leader: BrokerId) {
     }
 }
 
-fn describe_topic(view: &ClusterView<'_>, topic: &Topic) -> MetadataResponseTopic {
-    let home_broker = view.anchors.home_broker(topic.id, view.image, view.nodes);
+fn describe_topic(
+    nodes: &[Node],
+    topic: &Topic,
+    home_broker: Option<i32>,
+) -> MetadataResponseTopic {
     let partition = |(partition, _)| {
-        let mut replicas = replica_ids(view.nodes, topic, partition);
+        let mut replicas = replica_ids(nodes, topic, partition);
         if let Some(id) = home_broker {
             make_leader(&mut replicas, BrokerId(id));
         }

@@ -76,6 +76,12 @@ async fn share_group_is_shown_with_its_problems_and_is_reset_and_deleted() {
     });
     assert_eq!(tab.call("group", group.clone()).await["in_flight_ranges"], json!([range]));
 
+    client.set_config(ConfigResource::Group("g"), "share.retry.backoff.ms", "60000").await;
+    let mut reconnected = Client::new(&server);
+    reconnected.join_and_acquire("g", "m").await; // Releases the records of the old session.
+    let range = &tab.call("group", group.clone()).await["in_flight_ranges"][0];
+    assert!(range["state"] == "delayed" && range["retry_at_ms"].is_u64(), "{range}");
+
     client.share_heartbeat("g", "m", -1).await;
     let plan = tab.call("plan-reset", json!({ "group": "g", "topic": "t" })).await;
     assert_eq!((&plan[0]["from"], &plan[0]["to"]), (&json!(0), &json!(1)));

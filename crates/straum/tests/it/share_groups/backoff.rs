@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use straum_broker::broker::BrokerOptions;
+use straum_engine::Engine;
 use straum_protocol::status::{DELAYED_RECORDS_TAG, DelayedRecords};
 use tokio::time::{Instant, sleep};
 
 use super::queue::{ACCEPT, LOCK_DURATION, Queue, RELEASE};
-use crate::common::{OnDiskBroker, describe_share_offsets_request};
+use crate::common::{OnDiskBroker, describe_share_offsets_request, start_server};
 use crate::simulated::Simulation;
 
 const BACKOFF: &str = "share.retry.backoff.ms";
@@ -102,4 +104,26 @@ async fn delayed_records_block_nothing_survive_a_restart_and_follow_the_config()
     queue.set(BACKOFF, "0").await;
     assert_eq!(a.poll().await, [(0, 99, 2)]);
     assert_eq!(describe_delayed(&mut queue).await, None);
+}
+
+#[tokio::test]
+async fn retry_is_delivered_although_delayed_records_have_filled_the_budget() {
+    let mut options = BrokerOptions::default();
+    options.memory.state_bytes = 1 << 20;
+    let (server, _exit) = start_server(Engine::in_memory(), options);
+    let mut queue = Queue::create(&[server], 1).await;
+    queue.set(BACKOFF, "600000").await;
+    let mut a = queue.consumer(0, "a").await;
+    a.poll().await;
+
+    queue.produce(2_000).await;
+    while let [(first, last, _)] = a.try_poll().await[..] {
+        assert!(last < 2_000, "the budget ends the deliveries");
+        let verdict = |offset| (offset, offset, if offset % 2 == 0 { RELEASE } else { ACCEPT });
+        assert_eq!(a.acknowledge(&Vec::from_iter((first..=last).map(verdict))).await, 0);
+    }
+    // No sweep runs, so only the first record becomes available.
+    queue.set(BACKOFF, "0").await;
+    assert_eq!(a.acknowledge(&[(0, 0, RELEASE)]).await, 0);
+    assert_eq!(a.try_poll().await, [(0, 0, 2)]);
 }

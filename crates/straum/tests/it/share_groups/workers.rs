@@ -12,7 +12,7 @@ use straum_broker::broker::Broker;
 use tokio::time::sleep;
 
 use super::queue::{ACCEPT, Consumer, FetchMode, LOCK_DURATION, Queue, acquired, partition};
-use crate::common::{ADMIN, Client, metadata_request};
+use crate::common::{ADMIN, Client, api_versions_request, metadata_request};
 use crate::simulated::Simulation;
 
 /// So many partitions that each broker leads some.
@@ -49,13 +49,25 @@ fn member_is_sent_to_one_broker_and_other_clients_keep_their_leaders() {
             assert_eq!(leaders(server, "User:producer").await, ordinary);
         }
 
+        // A producer with the member's name moves only if that cannot reorder its records.
+        for (library, moves) in [("apache-kafka-java", true), ("confluent-kafka-python", false)] {
+            let mut producer = Client::authenticated_as(&servers[0], ADMIN);
+            producer.call(&api_versions_request(library, "1"), 3).await;
+            let response = producer.call(&metadata_request("t", true), 12).await;
+            let mut partitions = response.topics[0].partitions.iter();
+            assert_eq!(partitions.all(|entry| entry.leader_id == home), moves);
+        }
+
         // Only a member that still follows the ordinary leaders is refused.
         let (index, &old_leader) = (0..).zip(&ordinary).find(|(_, id)| **id != home).unwrap();
         for (broker, id) in ids.into_iter().enumerate() {
             let mut a = queue.consumer(broker, "a").await;
             a.partition = index;
             let expected = if id == old_leader { NotLeaderOrFollower.code() } else { 0 };
+            a.client.call(&api_versions_request("kgo", "1"), 3).await;
             assert_eq!(partition(&a.fetch().await).error_code, expected);
+            sleep(Duration::from_secs(10)).await;
+            assert_eq!(a.try_poll().await, [], "a member that stays is served");
         }
 
         queue.heartbeat("g", "a", -1).await;

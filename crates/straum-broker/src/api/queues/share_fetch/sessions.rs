@@ -59,6 +59,9 @@ const MAX_SESSIONS_PER_CONNECTION: usize = 8;
 /// clients, franz-go closes idle connections first, after 30 seconds.
 const MIN_IDLE_TIME: Duration = Duration::from_secs(20);
 
+/// A consumer that has not moved to its home broker within this time is served where it is.
+const MAX_REDIRECT_TIME: Duration = Duration::from_secs(10);
+
 /// The interval between checks that the member of a detached session is still in its group.
 const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -126,6 +129,18 @@ pub(super) struct ShareSession {
     _unreleased: watch::Receiver<()>,
 }
 
+/// Whether this broker serves a session's partitions, or sends the consumer to its home broker.
+#[derive(Clone, Copy, Debug, Default)]
+enum Route {
+    /// A partition has been added since the last fetch.
+    #[default]
+    Unchecked,
+    Refused {
+        since: Instant,
+    },
+    Served,
+}
+
 /// The connection that a session belongs to.
 #[derive(Debug)]
 struct Owner {
@@ -150,8 +165,7 @@ struct SessionState {
     /// Selects the first partition of the next fetch. Only a fetch that acquires records advances
     /// it: if other requests did, they could take the same partitions' turns every time.
     rotation: usize,
-    /// Whether this broker has agreed to serve the partitions, since the last one was added.
-    is_route_confirmed: bool,
+    route: Route,
     is_closed: bool,
     /// Whether the broker is about to close the session, because the session cannot grow, or
     /// because the broker has closed its connection.
@@ -273,9 +287,12 @@ impl ShareSessions {
         state.advance(request)?;
         let bytes = SESSION_BYTES + request.group.len() + state.partitions.len() * PARTITION_BYTES;
         let has_memory = request.epoch == FINAL_EPOCH || self.reserve(&mut state, bytes);
-        state.is_closed_by_broker |= !has_memory;
         let was_detached = state.owner.is_none();
-        state.owner.get_or_insert_with(|| Owner::of(call));
+        if was_detached {
+            state.owner = Some(Owner::of(call));
+            state.is_closed_by_broker = false;
+        }
+        state.is_closed_by_broker |= !has_memory;
         drop(state);
         session.record_use(call);
         if was_detached {
@@ -349,7 +366,7 @@ impl ShareSessions {
     fn on_disconnect(self: &Arc<Self>, session: Arc<ShareSession>, is_closed_by_broker: bool) {
         let mut state = lock(&session.state);
         let idle_owner = state.owner.take_if(|owner| owner.used_at.elapsed() >= MIN_IDLE_TIME);
-        state.is_closed_by_broker |= is_closed_by_broker && idle_owner.is_none();
+        state.is_closed_by_broker |= is_closed_by_broker;
         drop(state);
         match (idle_owner, Handle::try_current()) {
             (Some(_), Ok(runtime)) => _ = runtime.spawn(Arc::clone(self).watch_detached(session)),
@@ -366,7 +383,7 @@ impl ShareSessions {
         };
         tokio::select! {
             () = wait_while_member => {}
-            _ = self.stopping.wait() => {}
+            () = self.stopping.wait() => {}
         }
         if session.is_detached() {
             self.close(&session).await;
@@ -450,7 +467,9 @@ impl SessionState {
         if request.limits.is_some() {
             for id in request.partitions.keys() {
                 let partition = self.partitions.entry(*id).or_default();
-                self.is_route_confirmed &= partition.is_fetched;
+                if !partition.is_fetched {
+                    self.route = Route::Unchecked;
+                }
                 partition.is_fetched = true;
             }
         }
@@ -505,12 +524,22 @@ impl ShareSession {
         lock(&self.state).next_partitions(limit)
     }
 
-    pub(super) fn is_route_confirmed(&self) -> bool {
-        lock(&self.state).is_route_confirmed
+    /// Returns whether a fetch must be refused if the consumer has another home broker.
+    pub(super) fn may_be_redirected(&self) -> bool {
+        match lock(&self.state).route {
+            Route::Unchecked => true,
+            Route::Refused { since } => since.elapsed() < MAX_REDIRECT_TIME,
+            Route::Served => false,
+        }
     }
 
-    pub(super) fn confirm_route(&self) {
-        lock(&self.state).is_route_confirmed = true;
+    pub(super) fn record_route(&self, is_refused: bool) {
+        let mut state = lock(&self.state);
+        state.route = match state.route {
+            _ if !is_refused => Route::Served,
+            refused @ Route::Refused { .. } => refused,
+            _ => Route::Refused { since: Instant::now() },
+        };
     }
 
     /// Lets the next partition go first from now on.
