@@ -41,7 +41,7 @@ impl InFlightRange {
     fn new(partition: &TopicPartition, run: &ShareRun, backoff: RetryBackoff) -> Self {
         let (state, member_id) = match &run.state {
             RecordState::Acquired(lock) => ("acquired", Some(lock.member.to_string())),
-            RecordState::Available => ("available", None),
+            RecordState::Available | RecordState::Due => ("available", None),
             RecordState::Delayed { .. } => ("delayed", None),
             RecordState::Archiving { .. } => ("archiving", None),
         };

@@ -1,5 +1,6 @@
 //! The values of Kafka's responses: conversions of strings and numbers, and the leader epoch.
 
+use bytes::{Buf, Bytes};
 use kafka_protocol::protocol::StrBytes;
 
 /// The leader epoch of every partition. Any broker serves any partition, so it never changes.
@@ -24,4 +25,18 @@ pub(super) fn to_wire_message(message: &str) -> StrBytes {
 /// Converts an offset, timestamp or size to Kafka's signed representation.
 pub(super) fn saturating_i64(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
+}
+
+/// Takes a compact string from a request. Returns `None` if the string is null or malformed.
+pub(super) fn take_compact_string(body: &mut Bytes) -> Option<StrBytes> {
+    let mut length_plus_one = 0;
+    for shift in (0..u32::BITS).step_by(7) {
+        let byte = body.try_get_u8().ok()?;
+        length_plus_one |= usize::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            break;
+        }
+    }
+    let length = length_plus_one.checked_sub(1).filter(|length| *length <= body.len())?;
+    StrBytes::try_from(body.split_to(length)).ok()
 }

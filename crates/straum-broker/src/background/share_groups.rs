@@ -239,7 +239,7 @@ impl Sweep {
             let deleted: Vec<_> = share_partition
                 .runs()
                 .take_while(|run| run.offsets.start < log_start)
-                .filter(|run| run.state == RecordState::Available)
+                .filter(|run| run.state.is_available())
                 .map(|run| (run.offsets.start..run.offsets.end.min(log_start), Transition::Skip))
                 .collect();
             let due: Vec<_> = share_partition

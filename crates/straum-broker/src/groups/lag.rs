@@ -82,7 +82,7 @@ impl InFlightCounts {
         for run in share_partition.runs() {
             match run.state {
                 RecordState::Acquired(_) => counts.acquired += run.count(),
-                RecordState::Available | RecordState::Delayed { .. } => {
+                RecordState::Available | RecordState::Due | RecordState::Delayed { .. } => {
                     counts.released += run.count();
                 }
                 RecordState::Archiving { .. } => counts.archiving += run.count(),

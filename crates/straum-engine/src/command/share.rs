@@ -158,7 +158,7 @@ pub enum Transition {
     Archive,
     /// Locks available records that have been delivered this many times, and counts a delivery.
     Acquire(u16),
-    /// Makes delayed records available that have been delivered this many times. Because of the
+    /// Makes delayed records due that have been delivered this many times. Because of the
     /// count, a command that arrives late cannot end a later backoff.
     EndBackoff(u16),
 }

@@ -42,6 +42,7 @@ const ACQUIRED: u8 = 1;
 const EXHAUSTED: u8 = 2;
 const REJECTED: u8 = 3;
 const DELAYED: u8 = 4;
+const DUE: u8 = 5;
 
 pub(crate) fn put_committed_offset(
     key: &[u8],
@@ -118,6 +119,7 @@ pub(crate) fn put_share_partition(key: &[u8], share: &SharePartition, out: &mut 
             }
             RecordState::Archiving { was_rejected: false } => out.push(EXHAUSTED),
             RecordState::Archiving { was_rejected: true } => out.push(REJECTED),
+            RecordState::Due => out.push(DUE),
             RecordState::Delayed { since_ms } => {
                 out.push(DELAYED);
                 put_varint(*since_ms, out);
@@ -194,6 +196,7 @@ fn restore_share_partition(reader: &mut ByteReader<'_>, state: &mut State) -> Op
                 member: reader.string()?.into(),
             })),
             DELAYED => RecordState::Delayed { since_ms: reader.varint()? },
+            DUE => RecordState::Due,
             EXHAUSTED => RecordState::Archiving { was_rejected: false },
             REJECTED => RecordState::Archiving { was_rejected: true },
             _ => return None,

@@ -62,6 +62,9 @@ pub enum RecordState {
         /// When the backoff began, in Unix milliseconds.
         since_ms: u64,
     },
+    /// Its retry backoff has ended. It is available, and acquiring it needs no allowance, because
+    /// it has stayed charged since its last delivery.
+    Due,
     /// A session holds it.
     Acquired(Arc<ShareLock>),
     /// It was given up, and waits for its dead letter.
@@ -69,6 +72,13 @@ pub enum RecordState {
         /// Whether a consumer rejected it. Otherwise it has reached the delivery limit.
         was_rejected: bool,
     },
+}
+
+impl RecordState {
+    /// Returns whether the record can be acquired.
+    pub fn is_available(&self) -> bool {
+        matches!(self, Self::Available | Self::Due)
+    }
 }
 
 /// An acquisition lock.
@@ -95,7 +105,7 @@ impl ShareRun {
     }
 
     fn available_count(&self) -> u64 {
-        if self.state == RecordState::Available { self.count() } else { 0 }
+        if self.state.is_available() { self.count() } else { 0 }
     }
 
     fn delayed_count(&self) -> u64 {
@@ -104,10 +114,12 @@ impl ShareRun {
 
     /// Returns the number of runs that this run can become without an acquisition. Acknowledgements
     /// can split a locked run anywhere. A run in any other state only shrinks from its start.
-    /// A delayed run stays charged for its records, so that their retries are affordable.
+    /// Records stay charged through a backoff, so that no other records can crowd out their retry.
     fn weight(&self) -> u64 {
         match self.state {
-            RecordState::Acquired(_) | RecordState::Delayed { .. } => self.count(),
+            RecordState::Acquired(_) | RecordState::Delayed { .. } | RecordState::Due => {
+                self.count()
+            }
             RecordState::Available | RecordState::Archiving { .. } => 1,
         }
     }
@@ -166,7 +178,7 @@ impl SharePartition {
     pub fn available_runs(&self) -> impl Iterator<Item = &ShareRun> {
         // Usually there are none, but there may be very many delayed runs.
         let runs = self.runs().take_while(|_| self.available > 0);
-        runs.filter(|run| run.state == RecordState::Available)
+        runs.filter(|run| run.state.is_available())
     }
 
     /// Returns the number of [runs](Self::runs).
@@ -237,10 +249,16 @@ impl SharePartition {
         end.is_some_and(|end| end >= offsets.end)
     }
 
+    /// Returns the number of due records among some offsets.
+    fn due_count(&self, offsets: &Range<Offset>) -> u64 {
+        let due = self.overlapping(offsets).filter(|run| run.state == RecordState::Due);
+        due.map(|run| run.offsets.end.min(offsets.end) - run.offsets.start.max(offsets.start)).sum()
+    }
+
     /// Returns the lowest offset that can be acquired, from `offset` on.
     fn first_available(&self, offset: Offset) -> Offset {
         let mut runs = self.overlapping(&(offset..Offset::MAX));
-        let first = runs.find(|run| run.state == RecordState::Available);
+        let first = runs.find(|run| run.state.is_available());
         first.map_or(self.next_offset, |run| run.offsets.start).max(offset)
     }
 
@@ -263,9 +281,11 @@ impl SharePartition {
         let mut only_offset = (allowance == 0 && affordable > 0).then(|| self.first_available(0));
         for (offsets, transition) in ranges.iter() {
             let count = offsets.end - offsets.start;
-            if matches!(transition, Transition::Acquire(_)) {
-                acquired = acquired.saturating_add(count);
-            }
+            let uncharged = match transition {
+                Transition::Acquire(_) => count - self.due_count(&offsets),
+                _ => 0,
+            };
+            acquired = acquired.saturating_add(uncharged);
             let is_allowed = match transition {
                 Transition::Skip => {
                     if only_offset.is_some_and(|only| offsets.contains(&only)) {
@@ -274,16 +294,17 @@ impl SharePartition {
                     offsets.start <= next_offset
                 }
                 Transition::Acquire(_) if acquired > affordable => false,
-                Transition::Acquire(_) if only_offset.is_some_and(|only| only != offsets.start) => {
+                Transition::Acquire(_)
+                    if uncharged > 0 && only_offset.is_some_and(|only| only != offsets.start) =>
+                {
                     false
                 }
                 Transition::Acquire(0) => {
                     in_flight = in_flight.saturating_add(count);
                     offsets.start == next_offset && in_flight <= max_in_flight
                 }
-                Transition::Acquire(count) => self.all(&offsets, |run| {
-                    run.state == RecordState::Available && run.delivery_count == count
-                }),
+                Transition::Acquire(count) => self
+                    .all(&offsets, |run| run.state.is_available() && run.delivery_count == count),
                 Transition::EndBackoff(count) => self.all(&offsets, |run| {
                     matches!(run.state, RecordState::Delayed { .. }) && run.delivery_count == count
                 }),
@@ -327,12 +348,12 @@ impl SharePartition {
                 };
                 changed += run.count();
                 let state = match transition {
-                    Transition::Skip if run.state != RecordState::Available => Some(run.state),
+                    Transition::Skip if !run.state.is_available() => Some(run.state),
                     Transition::Skip | Transition::Accept | Transition::Archive => None,
                     Transition::Release if run.delivery_count < rules.delivery_limit => {
                         Some(released.clone())
                     }
-                    Transition::EndBackoff(_) => Some(RecordState::Available),
+                    Transition::EndBackoff(_) => Some(RecordState::Due),
                     Transition::Release => {
                         exhausted += run.count();
                         give_up(false)
@@ -602,9 +623,9 @@ mod tests {
             let Some((count, state)) = record else { return (transition == T::Skip).then_some(()) };
             let is_held = matches!(&state, S::Acquired(held) if held.session == lock.session);
             let after = match (transition, state) {
-                (T::Skip, S::Available) | (T::Archive, S::Archiving { .. }) => None,
+                (T::Skip, S::Available | S::Due) | (T::Archive, S::Archiving { .. }) => None,
                 (T::Skip, state) => Some((count, state)),
-                (T::Acquire(expected), S::Available) if expected == count => {
+                (T::Acquire(expected), S::Available | S::Due) if expected == count => {
                     Some((count + 1, S::Acquired(Arc::clone(lock))))
                 }
                 (T::Accept, _) if is_held => None,
@@ -614,7 +635,7 @@ mod tests {
                     Some((count, delayed.unwrap_or(S::Available)))
                 }
                 (T::EndBackoff(expected), S::Delayed { .. }) if expected == count => {
-                    Some((count, S::Available))
+                    Some((count, S::Due))
                 }
                 (T::Release | T::Reject, _) if is_held => rules
                     .has_dead_letter_queue

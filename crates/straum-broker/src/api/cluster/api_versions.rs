@@ -11,6 +11,7 @@ use kafka_protocol::protocol::StrBytes;
 
 use crate::api::call::{ApiCall, CloseConnection, PendingResponse, ResponseResult, ready_response};
 use crate::api::session::ClientLibrary;
+use crate::api::wire::take_compact_string;
 use crate::api::{APIS, ApiSpec};
 use crate::broker::handle::BrokerHandle;
 use crate::metadata::cluster_version::ClusterVersion;
@@ -36,10 +37,17 @@ pub(crate) fn handle(call: &ApiCall) -> Result<PendingResponse, CloseConnection>
                 .with_error_code(ResponseError::InvalidRequest.code());
             return Ok(ready_response(call.response_framer().encode(&response)));
         }
-        let library = ClientLibrary::from_name(&request.client_software_name);
-        call.context.connection_state.library.get_or_init(|| library);
+        record_library(call);
     }
     Ok(ready_response(call.response_framer().encode(&build_response(&call.server.broker))))
+}
+
+/// Remembers the client's library, whose name starts the request. That is so for an unsupported
+/// version too, which franz-go does not follow with another request.
+fn record_library(call: &ApiCall) {
+    if let Some(name) = take_compact_string(&mut call.body.clone()) {
+        call.context.connection_state.library.get_or_init(|| ClientLibrary::from_name(&name));
+    }
 }
 
 pub(super) fn build_response(broker: &BrokerHandle) -> ApiVersionsResponse {
@@ -82,6 +90,7 @@ fn supported_apis_response(error_code: i16) -> ApiVersionsResponse {
 /// Builds the response to an unsupported version: a version 0 response with an error and the
 /// supported versions, so that the client can retry (KIP-511).
 pub(crate) fn unsupported_version_response(call: &ApiCall) -> ResponseResult {
+    record_library(call);
     let mut framer = call.response_framer();
     framer.version = 0;
     framer.encode(&supported_apis_response(ResponseError::UnsupportedVersion.code()))

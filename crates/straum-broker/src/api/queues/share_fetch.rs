@@ -81,9 +81,6 @@ const MAX_CLAIMS: usize = 64;
 /// work of a sweep, and the size of the share-partition in a snapshot.
 const MAX_DELAYED_RECORDS: u64 = 100_000;
 
-/// New records leave up to this fraction of the in-flight budget to the retries of delayed records.
-const RETRY_RESERVE_DIVISOR: u64 = 32;
-
 /// How long a fetch waits for another one to finish reading the same partition.
 const MAX_TURN_WAIT: Duration = Duration::from_secs(1);
 
@@ -352,15 +349,10 @@ impl Group {
         // Beyond the budget, no new record is acquired until the released records have been
         // delivered again. Otherwise the released records would pile up.
         let must_shrink = allowance == 0 && share.available_count() > 0;
-        let max_in_flight = if must_shrink { 0 } else { u64::from(self.settings.max_in_flight) };
-        let below_limit = max_in_flight.saturating_sub(undelayed - accepted);
-        let beside_delayed = match share.delayed_count() {
-            0 => u64::MAX,
-            MAX_DELAYED_RECORDS.. => 0,
-            delayed => allowance.saturating_sub(delayed.min(budget / RETRY_RESERVE_DIVISOR)),
-        };
+        let is_closed = must_shrink || share.delayed_count() >= MAX_DELAYED_RECORDS;
+        let max_in_flight = if is_closed { 0 } else { u64::from(self.settings.max_in_flight) };
         Capacity {
-            new: below_limit.min(beside_delayed),
+            new: max_in_flight.saturating_sub(undelayed - accepted),
             total: share.affordable_count(allowance) + accepted,
         }
     }

@@ -107,23 +107,25 @@ async fn delayed_records_block_nothing_survive_a_restart_and_follow_the_config()
 }
 
 #[tokio::test]
-async fn retry_is_delivered_although_delayed_records_have_filled_the_budget() {
+async fn retries_are_delivered_although_other_groups_have_taken_the_budget() {
     let mut options = BrokerOptions::default();
     options.memory.state_bytes = 1 << 20;
     let (server, _exit) = start_server(Engine::in_memory(), options);
-    let mut queue = Queue::create(&[server], 1).await;
+    let mut queue = Queue::create(&[server], 2_000).await;
     queue.set(BACKOFF, "600000").await;
     let mut a = queue.consumer(0, "a").await;
-    a.poll().await;
+    let [(0, last, 1)] = a.poll().await[..] else { panic!("expected one range") };
+    assert_eq!(a.acknowledge(&[(0, last, RELEASE)]).await, 0);
 
-    queue.produce(2_000).await;
-    while let [(first, last, _)] = a.try_poll().await[..] {
-        assert!(last < 2_000, "the budget ends the deliveries");
-        let verdict = |offset| (offset, offset, if offset % 2 == 0 { RELEASE } else { ACCEPT });
-        assert_eq!(a.acknowledge(&Vec::from_iter((first..=last).map(verdict))).await, 0);
+    let mut hoarders = Vec::new();
+    for number in 0..8 {
+        let mut hoarder = queue.consumer(0, "a").await;
+        hoarder.group = format!("g{number}");
+        queue.create_group(&hoarder.group).await;
+        while !hoarder.try_poll().await.is_empty() {}
+        hoarders.push(hoarder);
     }
-    // No sweep runs, so only the first record becomes available.
-    queue.set(BACKOFF, "0").await;
-    assert_eq!(a.acknowledge(&[(0, 0, RELEASE)]).await, 0);
-    assert_eq!(a.try_poll().await, [(0, 0, 2)]);
+    queue.set(BACKOFF, "1").await;
+    queue.start_maintenance();
+    assert_eq!(a.poll().await, [(0, last, 2)]);
 }

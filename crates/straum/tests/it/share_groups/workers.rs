@@ -12,7 +12,7 @@ use straum_broker::broker::Broker;
 use tokio::time::sleep;
 
 use super::queue::{ACCEPT, Consumer, FetchMode, LOCK_DURATION, Queue, acquired, partition};
-use crate::common::{ADMIN, Client, api_versions_request, metadata_request};
+use crate::common::{ADMIN, Client, api_versions_request, encode_frame, metadata_request};
 use crate::simulated::Simulation;
 
 /// So many partitions that each broker leads some.
@@ -27,6 +27,14 @@ async fn leaders(server: &Arc<ServerState>, user: &'static str) -> Vec<i32> {
         leaders.extend(response.topics[0].partitions.iter().map(|entry| entry.leader_id.0));
     }
     leaders
+}
+
+/// Sends `ApiVersions` in a version that the broker does not support.
+async fn greet_as_franz_go(client: &mut Client) {
+    let mut frame = encode_frame(&api_versions_request("kgo", "1"), 4, 0).to_vec();
+    frame[6..8].copy_from_slice(&5_i16.to_be_bytes());
+    client.send(&frame).await;
+    client.receive().await.unwrap();
 }
 
 #[test]
@@ -64,7 +72,7 @@ fn member_is_sent_to_one_broker_and_other_clients_keep_their_leaders() {
             let mut a = queue.consumer(broker, "a").await;
             a.partition = index;
             let expected = if id == old_leader { NotLeaderOrFollower.code() } else { 0 };
-            a.client.call(&api_versions_request("kgo", "1"), 3).await;
+            greet_as_franz_go(&mut a.client).await;
             assert_eq!(partition(&a.fetch().await).error_code, expected);
             sleep(Duration::from_secs(10)).await;
             assert_eq!(a.try_poll().await, [], "a member that stays is served");

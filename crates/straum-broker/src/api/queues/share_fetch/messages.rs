@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::iter::zip;
 use std::ops::Range;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::share_fetch_request::AcknowledgementBatch;
 use kafka_protocol::messages::share_fetch_response::{AcquiredRecords, LeaderIdAndEpoch};
@@ -20,7 +20,7 @@ use uuid::Uuid;
 use crate::api::call::{ApiCall, CloseConnection, FramePart, ResponseFramer, ResponseResult};
 use crate::api::error_codes::ResponseErrors;
 use crate::api::records::fetch::put_compact_length;
-use crate::api::wire::NO_LEADER_EPOCH;
+use crate::api::wire::{NO_LEADER_EPOCH, take_compact_string};
 use crate::groups::copy_str;
 
 /// The `ShareAcquireMode` in which `MaxRecords` is exact (KIP-1206).
@@ -77,20 +77,6 @@ pub(super) fn peek_ids(mut body: Bytes) -> Option<(StrBytes, StrBytes)> {
     let group = take_compact_string(&mut body)?;
     let member = take_compact_string(&mut body)?;
     Some((group, member))
-}
-
-/// Returns `None` if the string is null or malformed.
-fn take_compact_string(body: &mut Bytes) -> Option<StrBytes> {
-    let mut length_plus_one = 0;
-    for shift in (0..u32::BITS).step_by(7) {
-        let byte = body.try_get_u8().ok()?;
-        length_plus_one |= usize::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            break;
-        }
-    }
-    let length = length_plus_one.checked_sub(1).filter(|length| *length <= body.len())?;
-    StrBytes::try_from(body.split_to(length)).ok()
 }
 
 impl ShareRequest {

@@ -7,7 +7,9 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use bytes::{BufMut, BytesMut};
-use straum_engine::{AbortedTransaction, Offset, Payload, Payloads, SharePartition, Transition};
+use straum_engine::{
+    AbortedTransaction, Offset, Payload, Payloads, RecordState, SharePartition, Transition,
+};
 use straum_protocol::aborted::AbortedBatchFilter;
 use straum_protocol::batch;
 use straum_protocol::records::{Decompressor, RecordIter};
@@ -85,7 +87,7 @@ impl Allowance {
 pub(super) struct Capacity {
     /// By the group's in-flight limit, which only first deliveries count toward.
     pub(super) new: u64,
-    /// By the memory budget, which all deliveries count toward.
+    /// By the memory budget, which all deliveries count toward, except those of due records.
     pub(super) total: u64,
 }
 
@@ -109,6 +111,8 @@ struct AvailableRange {
     offsets: Range<Offset>,
     /// The number of times that each has been delivered so far.
     deliveries: u16,
+    /// Whether they are [due](RecordState::Due), and so need no capacity.
+    is_due: bool,
 }
 
 /// The choice of records in one partition, while it is being made.
@@ -159,12 +163,21 @@ impl Selection {
                 let free_end = taken.map_or(end, |taken| taken.start);
                 if start < free_end {
                     let deliveries = run.delivery_count;
-                    available.push_back(AvailableRange { offsets: start..free_end, deliveries });
+                    let is_due = run.state == RecordState::Due;
+                    available.push_back(AvailableRange {
+                        offsets: start..free_end,
+                        deliveries,
+                        is_due,
+                    });
                 }
                 start = taken.map_or(end, |taken| taken.end);
             }
         }
-        available.push_back(AvailableRange { offsets: next_offset..Offset::MAX, deliveries: 0 });
+        available.push_back(AvailableRange {
+            offsets: next_offset..Offset::MAX,
+            deliveries: 0,
+            is_due: false,
+        });
 
         let batches = BytesMut::new();
         let mut selection =
@@ -172,11 +185,13 @@ impl Selection {
         selection.skip_before(readable.start);
         selection.deleted =
             selection.transitions.iter().map(|(offsets, _)| offsets.end - offsets.start).sum();
-        if capacity.total <= 1 {
-            // Beyond the budget, the engine rejects any record but the first.
+        if capacity.total <= 1 && selection.available.iter().any(|range| range.is_due) {
+            selection.available.retain(|range| range.is_due);
+        } else if capacity.total <= 1 {
+            // Beyond the budget, the engine rejects any other record but the first.
             selection.available.truncate(1);
         }
-        selection.available.retain(|AvailableRange { offsets, deliveries }| {
+        selection.available.retain(|AvailableRange { offsets, deliveries, .. }| {
             offsets.start < readable.end
                 && (allowance.is_unused || !allowance.is_final(*deliveries))
         });
@@ -185,8 +200,8 @@ impl Selection {
 
     /// Returns the offset to read from, or `None` if nothing more can be acquired.
     pub(super) fn next_offset(&self) -> Option<Offset> {
-        let AvailableRange { offsets, deliveries } = self.available.front()?;
-        let is_allowed = self.capacity.after(*deliveries) > 0;
+        let AvailableRange { offsets, deliveries, is_due } = self.available.front()?;
+        let is_allowed = *is_due || self.capacity.after(*deliveries) > 0;
         (is_allowed && self.transitions.len() < MAX_RANGES).then_some(offsets.start)
     }
 
@@ -252,7 +267,8 @@ impl Selection {
     /// allow them all. Returns whether any was acquired.
     fn acquire_before(&mut self, end: Offset) -> bool {
         let mut has_acquired = false;
-        while let Some(AvailableRange { offsets, deliveries }) = self.available.front().cloned()
+        while let Some(AvailableRange { offsets, deliveries, is_due }) =
+            self.available.front().cloned()
             && offsets.start < end
         {
             let Allowance { records, is_exact, is_unused, .. } = self.allowance;
@@ -264,14 +280,16 @@ impl Selection {
             let limits = [
                 (is_final, 1),
                 (is_exact, records),
-                (true, self.capacity.after(deliveries)),
+                (!is_due, self.capacity.after(deliveries)),
                 (self.transitions.len() >= MAX_RANGES, 0),
             ];
             let limits = limits.into_iter().filter_map(|(applies, limit)| applies.then_some(limit));
             let count = limits.fold(offsets.end.min(end) - offsets.start, u64::min);
             if count > 0 {
                 self.take(count, Transition::Acquire(deliveries));
-                self.capacity.take(count, deliveries);
+                if !is_due {
+                    self.capacity.take(count, deliveries);
+                }
                 self.allowance.records = if is_final { 0 } else { records.saturating_sub(count) };
                 self.allowance.is_unused = false;
                 has_acquired = true;
