@@ -60,8 +60,10 @@ impl InFlightRange {
 /// The state of a share group, in the topics that the user may describe.
 #[derive(Default, Serialize)]
 pub(super) struct ShareStatus {
-    /// The number of in-flight records.
+    /// The number of in-flight records, without the delayed ones.
     in_flight: u64,
+    /// The number of records that wait for the end of their retry backoff.
+    delayed_count: u64,
     /// The number of partitions that have reached the in-flight limit.
     full_count: usize,
     /// The number of records that will be skipped without a dead letter if they fail once more.
@@ -113,8 +115,9 @@ impl ShareStatus {
             if visible.binary_search(&partition).is_err() {
                 continue;
             }
-            status.in_flight += share.in_flight_count();
             let undelayed = share.in_flight_count() - share.delayed_count();
+            status.in_flight += undelayed;
+            status.delayed_count += share.delayed_count();
             status.full_count += usize::from(undelayed >= settings.max_in_flight.into());
             let endangered = share.runs().take(unchecked_runs).filter(is_endangered);
             status.endangered_count += endangered.map(ShareRun::count).sum::<u64>();

@@ -29,7 +29,8 @@ export function showGroup(container, id) {
       unknownsNotice(group.unknowns),
       notice(tone, element('b', {}, `${label}. `), explanation, missedNote(group), advice),
       stats([
-        ['Lag', formatLag(group)], group.share && ['In flight', formatNumber(group.share.in_flight)], ['State', group.state], ['Members', formatNumber(group.member_count)],
+        ['Lag', formatLag(group)], group.share && ['In flight', formatNumber(group.share.in_flight)],
+        group.share?.delayed_count > 0 && ['In backoff', formatNumber(group.share.delayed_count)], ['State', group.state], ['Members', formatNumber(group.member_count)],
         ['Protocol', group.type], ['Coordinator', String(group.coordinator)],
       ]))
     updateContent(details, card('Partitions', partitionTable(group)), footnote(lagNote()), group.share && inFlightCard(group), card('Members', memberTable(group)))
