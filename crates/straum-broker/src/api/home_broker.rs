@@ -84,8 +84,10 @@ async fn follows_ordinary_leaders(
 ) -> Result<bool, CloseConnection> {
     let LiveBrokers { nodes, node_id, .. } = call.live_brokers().await?;
     let image = call.server.broker.image();
+    let authorizer = call.context.authorizer(&image);
     let is_led_here = |&(topic, index): &(Uuid, i32)| {
-        image.topic_by_id(topic).and_then(|topic| leader(&nodes, topic, index)) == Some(node_id)
+        let topic = authorizer.topic_by_id(topic);
+        topic.is_ok_and(|topic| leader(&nodes, topic, index) == Some(node_id))
     };
     Ok(nodes.len() > 1 && partitions.iter().all(is_led_here))
 }

@@ -45,16 +45,16 @@ export function diagnose(group, topic = '') {
     const explanation = `The last delivery of ${pluralize(share.endangered_count, 'message')} is under way. The group has no dead-letter topic, so a message that fails again is skipped.`
     return status('Last attempt', 'warning', explanation, 'is about to skip messages', ' Set errors.deadletterqueue.topic.name to keep such messages.')
   }
-  if (share?.delayed_count) {
-    const explanation = `${pluralize(share.delayed_count, 'failed message')} will be delivered again after a backoff.`
-    return status('Retrying', 'warning', explanation, 'has failed messages that wait for a retry', ' A partition with 100,000 of them delivers no new messages.')
-  }
   if (blockage?.cause === 'stuck') {
     const where = formatPartitions(blockage.partitions.slice(0, 10)) + (blockage.partitions.length > 10 ? ', …' : '')
     const explanation = `It has committed nothing for at least ${formatAge(blockage.duration_ms)} in ${pluralize(blockage.partitions.length, 'partition')} with messages to read (${where}).` +
       (uncommitted_count ? ' An idle consumer that started at the latest offset looks the same until it commits.' : ' A consumer that commits less often looks the same.')
     const advice = ' To move past a message, stop the consumers and reset the offsets.'
     return status('Stuck', 'bad', explanation, lag == null ? 'is stuck' : `is stuck with ${withLag}`, advice)
+  }
+  if (share?.delayed_count) {
+    const explanation = `${pluralize(share.delayed_count, 'failed message')} will be delivered again after a backoff.`
+    return status('Retrying', 'warning', explanation, 'has failed messages that wait for a retry', ' A partition with 100,000 of them delivers no new messages.')
   }
   if (lag == null) return status('Unknown', 'warning', 'The lag of some partitions is unknown.')
   const visible = isRestricted() ? ' in the topics that you may describe' : ''
