@@ -676,6 +676,7 @@ mod tests {
         let mut model = Model::default();
         let mut buffer = Vec::new();
         let mut successes = 0;
+        let budget = u64::MAX; // The model has none.
         apply(&mut state, ShareAction::Seek { offset: 0, if_absent: true });
         for _ in 0..scaled(30_000) {
             let session = rng.u64(..2);
@@ -706,7 +707,7 @@ mod tests {
                     ShareRanges::encode(if rng.bool() { &list } else { &split }, &mut buffer);
                 let outcome = apply(
                     &mut state,
-                    ShareAction::Update { member: "m", session, rules, budget: 99, ranges },
+                    ShareAction::Update { member: "m", session, rules, budget, ranges },
                 );
                 let mut changed = model.clone();
                 let mut steps = list.iter().flat_map(|(range, transition)| {
