@@ -52,7 +52,7 @@ export function diagnose(group, topic = '') {
     const advice = ' To move past a message, stop the consumers and reset the offsets.'
     return status('Stuck', 'bad', explanation, lag == null ? 'is stuck' : `is stuck with ${withLag}`, advice)
   }
-  if (share?.delayed_count) {
+  if (share?.delayed_count && member_count) {
     const explanation = `${pluralize(share.delayed_count, 'failed message')} will be delivered again after a backoff.`
     return status('Retrying', 'warning', explanation, 'has failed messages that wait for a retry', ' A partition with 100,000 of them delivers no new messages.')
   }
