@@ -656,13 +656,15 @@ mod tests {
         use Transition as T;
         let in_flight = rng.choice(&model.records).map(|(offset, _)| *offset);
         let mut end = in_flight.filter(|_| rng.u8(..4) > 0).unwrap_or(model.next_offset);
-        let end_backoff = T::EndBackoff(rng.u16(1..3));
+        let deliveries = model.records.get(&end).map_or(0, |(count, _)| *count);
+        let deliveries = if rng.bool() { deliveries } else { rng.u16(..3) };
+        let end_backoff = T::EndBackoff(deliveries);
         let transitions =
             [T::Skip, T::Accept, T::Release, T::Reject, T::Renew, T::Archive, end_backoff];
         let mut range = || {
             let start = end + u64::from(rng.u8(..8) == 0);
             end = start + rng.u64(1..5);
-            let acquisition = T::Acquire(rng.u16(..3));
+            let acquisition = T::Acquire(if rng.bool() { deliveries } else { rng.u16(..3) });
             (start..end, transitions.get(rng.usize(..11)).copied().unwrap_or(acquisition))
         };
         let ranges = [range(), range()];
