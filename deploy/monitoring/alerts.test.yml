@@ -357,6 +357,62 @@ tests:
           - exp_labels: {severity: warning, job: straum, group: g, topic: t}
             exp_annotations:
               summary: Share group g cannot write the dead letters of t
+  - name: StraumOutboxStalled is silent
+    interval: 1m
+    input_series:
+      - series: straum_outbox_oldest_row_seconds{instance="b",job="straum"}
+        values: 2x90
+      - series: straum_outbox_problem{instance="b",job="straum"}
+        values: 0x78 1x1 0x9
+    alert_rule_test:
+      - eval_time: 80m
+        alertname: StraumOutboxStalled
+  - name: StraumOutboxStalled fires for an old row
+    interval: 1m
+    input_series:
+      - series: straum_outbox_oldest_row_seconds{instance="b",job="straum"}
+        values: 0+60x90
+      - series: straum_outbox_problem{instance="b",job="straum"}
+        values: 0x90
+    alert_rule_test:
+      - eval_time: 80m
+        alertname: StraumOutboxStalled
+        exp_alerts:
+          - exp_labels: {severity: critical, job: straum}
+            exp_annotations:
+              summary: The outbox of straum is behind, or cannot be relayed
+  - name: StraumOutboxStalled fires for an unreachable database
+    interval: 1m
+    input_series:
+      - series: straum_outbox_problem{instance="b",job="straum"}
+        values: 1x90
+    alert_rule_test:
+      - eval_time: 80m
+        alertname: StraumOutboxStalled
+        exp_alerts:
+          - exp_labels: {severity: critical, job: straum}
+            exp_annotations:
+              summary: The outbox of straum is behind, or cannot be relayed
+  - name: StraumOutboxRowsFailed is silent
+    interval: 1m
+    input_series:
+      - series: straum_outbox_failed_rows{instance="b",job="straum"}
+        values: 0x90
+    alert_rule_test:
+      - eval_time: 80m
+        alertname: StraumOutboxRowsFailed
+  - name: StraumOutboxRowsFailed fires
+    interval: 1m
+    input_series:
+      - series: straum_outbox_failed_rows{instance="b",job="straum"}
+        values: 0x75 3x14
+    alert_rule_test:
+      - eval_time: 80m
+        alertname: StraumOutboxRowsFailed
+        exp_alerts:
+          - exp_labels: {severity: warning, job: straum}
+            exp_annotations:
+              summary: The outbox of straum has rejected rows
   - name: StraumLagIncomplete is silent
     interval: 1m
     input_series:

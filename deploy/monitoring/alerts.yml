@@ -103,6 +103,17 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Share group {{ $labels.group }} cannot write the dead letters of {{ $labels.topic }}"
+      - alert: StraumOutboxStalled
+        expr: max by (job) (straum_outbox_oldest_row_seconds > 60 or straum_outbox_problem == 1)
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The outbox of {{ $labels.job }} is behind, or cannot be relayed"
+      - alert: StraumOutboxRowsFailed
+        expr: max by (job) (straum_outbox_failed_rows) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The outbox of {{ $labels.job }} has rejected rows"
       - alert: StraumLagIncomplete
         expr: straum_omitted_lag_series > 0
         for: 15m

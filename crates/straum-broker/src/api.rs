@@ -22,7 +22,7 @@ mod security;
 pub mod server;
 pub mod session;
 mod table;
-mod throttle;
+pub(crate) mod throttle;
 mod topics;
 mod transactions;
 mod unsupported;

@@ -401,6 +401,19 @@ impl Broker {
         self.image.cluster_id() == Some(&self.proposed_cluster_id)
     }
 
+    /// Returns the journal's id as a UUID. Unlike the cluster id, it differs in a copy that
+    /// `straum storage` has made. A journal in memory has no id, so the cluster id stands in.
+    pub(crate) fn journal_id(&self) -> String {
+        let id = match &self.journal {
+            JournalBackend::Local(engine) => engine.journal_id(),
+            JournalBackend::Cluster(cluster) => cluster.journal.id(),
+        };
+        match id {
+            Some(id) => Uuid::from_bytes(*id.bytes()).to_string(),
+            None => self.image.cluster_id().unwrap_or_default().to_owned(),
+        }
+    }
+
     /// Returns the group coordinator.
     pub fn coordinator(&self) -> &GroupCoordinator {
         &self.coordinator

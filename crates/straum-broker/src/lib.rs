@@ -20,4 +20,5 @@ pub mod logging;
 pub mod metadata;
 pub mod metrics;
 pub mod net;
+pub mod outbox;
 pub mod testing;

@@ -313,6 +313,11 @@ impl Metrics {
         self.0.event_loop.appended_records.inc_by(records.into());
     }
 
+    /// Counts records that were published from an outbox.
+    pub(crate) fn record_outbox_records(&self, records: u32) {
+        self.0.event_loop.outbox_records.inc_by(records.into());
+    }
+
     /// Sets the gauges that show how much state there is.
     pub(crate) fn set_state_size(&self, size: &StateSize, used_bytes: u64, limit_bytes: u64) {
         for (gauge, value) in [

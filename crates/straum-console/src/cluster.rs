@@ -1,5 +1,5 @@
-//! The API of the cluster's health: brokers, the database, disk usage, open transactions, and whether
-//! the advertised addresses are reachable.
+//! The API of the cluster's health: brokers, the database, the outbox, disk usage, open transactions,
+//! and whether the advertised addresses are reachable.
 
 use std::io;
 use std::time::Duration;
@@ -63,6 +63,7 @@ pub(super) async fn describe_cluster(caller: &Caller) -> Result {
         "brokers": brokers,
         "failed_brokers": status.failed_brokers,
         "database": status.database,
+        "outbox": status.outbox,
         "diagnosis": status.diagnosis,
         "version": local.image().cluster_version().level,
         "transaction_count": transactions.count,

@@ -218,6 +218,10 @@ impl<F: FileSystem> DiskStorage<F> {
         self.wal.has_open_commit_group()
     }
 
+    pub(crate) fn journal_id(&self) -> JournalId {
+        self.wal.journal_id
+    }
+
     pub(crate) fn unsynced_bytes(&self) -> usize {
         self.wal.commit_group_bytes()
     }

@@ -15,6 +15,7 @@ use crate::disk::wal::WalFlush;
 use crate::errors::{JournalFailure, ReadError, Rejection};
 use crate::files::FileSystem;
 use crate::files::real::RealFileSystem;
+use crate::identity::JournalId;
 use crate::objects::ObjectColdStorage;
 use crate::offset::Offset;
 use crate::state::State;
@@ -102,6 +103,13 @@ impl<F: FileSystem> Engine<F> {
 
     pub(crate) fn on_disk(state: State, storage: DiskStorage<F>) -> Self {
         Self::new(state, Storage::Disk(Box::new(storage)))
+    }
+
+    /// Returns the id of a journal on disk. An engine in memory has none, and
+    /// [`Replica::journal_id`](crate::replica::Replica::journal_id) has that of a cluster journal.
+    pub fn journal_id(&self) -> Option<JournalId> {
+        let Storage::Disk(storage) = &self.storage else { return None };
+        Some(storage.journal_id())
     }
 
     /// Appends a payload to a log and returns its offset.

@@ -596,6 +596,11 @@ impl Replica {
         self.applied.engine()
     }
 
+    /// Returns the journal's id, or `None` until this replica has seen an entry or a segment.
+    pub fn journal_id(&self) -> Option<JournalId> {
+        self.identity
+    }
+
     /// Returns the end of the applied entries. A driver can compare it with the store, to notice
     /// that the journal was deleted or replaced.
     pub fn journal_end(&self) -> JournalEnd {

@@ -77,6 +77,58 @@ pub struct BrokerStatus {
     pub database: Option<DatabaseStatus>,
     /// The brokers that have failed within the last hour, and have not returned.
     pub failed_brokers: Vec<FailedBroker>,
+    /// The id of the cluster's journal. Unlike the cluster id, it differs in a copy of the cluster.
+    pub journal_id: Option<String>,
+    /// The outbox, if the broker has `--outbox`.
+    pub outbox: Option<OutboxStatus>,
+}
+
+/// An outbox, as one broker last saw it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OutboxStatus {
+    /// The database's URL, without a password.
+    pub database: String,
+    /// Why the broker cannot relay the outbox or count its rows, with the remedy.
+    pub problem: Option<String>,
+    /// The rows, unless the last attempt to count them has failed.
+    pub contents: Option<OutboxContents>,
+}
+
+/// The rows of an outbox.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OutboxContents {
+    /// The number of committed rows that wait to be published. Above 100,000, it is an estimate.
+    pub backlog_rows: i64,
+    /// The time since the oldest of those rows was produced, in seconds.
+    pub oldest_row_seconds: Option<f64>,
+    /// The number of rows that were rejected, and have not been queued again.
+    pub failed_rows: i64,
+    /// The largest groups of those rows, at most ten, by descending size.
+    pub failures: Vec<FailureGroup>,
+    /// When a broker has last taken rows, unless no broker ever has.
+    pub last_claim: Option<LastClaim>,
+}
+
+/// The failed rows of an outbox that have the same topic and reason.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct FailureGroup {
+    /// The topic's name.
+    pub topic: String,
+    /// Why the rows were rejected.
+    pub reason: String,
+    /// The number of rows.
+    pub rows: i64,
+}
+
+/// The last time that a broker has taken rows from an outbox.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct LastClaim {
+    /// The broker's node id.
+    pub broker_id: i32,
+    /// The time since then, in seconds.
+    pub seconds_ago: f64,
 }
 
 /// A cluster's database, as one broker last saw it.

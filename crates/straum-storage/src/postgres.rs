@@ -9,6 +9,7 @@
 //!   provides the way out of a full database.
 //! - Reports: `health` has the diagnosis, which `monitor` keeps current. [`durability`] reads what
 //!   a commit survives, and `settings` what else an operator should change.
+//! - [`outbox`] runs its statements in the same way, but on an application's database.
 
 pub mod config;
 pub mod connection;
@@ -20,6 +21,7 @@ pub mod hosts;
 pub(super) mod journal;
 mod monitor;
 pub(super) mod objects;
+pub mod outbox;
 pub(super) mod schema;
 mod settings;
 mod space;

@@ -23,7 +23,7 @@ use std::ffi::OsString;
 use std::io::{self, Write};
 use std::process::ExitCode;
 
-use admin::{AdminArgs, acl, cluster, group, manual, quota, topic, user};
+use admin::{AdminArgs, acl, cluster, group, manual, outbox, quota, topic, user};
 use clap::{CommandFactory, FromArgMatches, Parser};
 use clap_complete::Shell;
 pub use doctor::DoctorArgs;
@@ -81,7 +81,11 @@ pub enum Command {
     #[command(after_help = manual(cluster::EXAMPLES))]
     Cluster(AdminArgs<cluster::ClusterAction>),
 
-    /// Diagnose a client's connection to a broker, or check a cluster's storage.
+    /// Install, inspect or adopt an outbox, through which PostgreSQL transactions produce records.
+    #[command(after_help = outbox::MANUAL)]
+    Outbox(AdminArgs<outbox::OutboxAction>),
+
+    /// Diagnose a client's connection to a broker, or check a cluster's storage or an outbox.
     Doctor(DoctorArgs),
 
     /// Back up, restore, move, verify or repair a data directory or a cluster's storage.
@@ -139,6 +143,7 @@ impl Command {
             Self::Acl(args) => return admin::run(args),
             Self::Quota(args) => return admin::run(args),
             Self::Cluster(args) => return admin::run(args),
+            Self::Outbox(args) => return admin::run(args),
             Self::Doctor(args) => doctor::run(&args, &mut io::stdout().lock()),
             Self::Completions { shell } => {
                 // `generate` panics on a write error, such as a closed pipe.

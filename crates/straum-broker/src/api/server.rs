@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use straum_engine::system;
+use straum_protocol::status::OutboxStatus;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -42,6 +43,8 @@ pub struct ServerState {
     pub heap_bytes: fn() -> usize,
     /// The SASL authentication state.
     pub auth: Authenticator,
+    /// The status of the outbox, if the broker relays one.
+    pub(crate) outbox: watch::Sender<Option<OutboxStatus>>,
     /// The prefetcher for consumers that are catching up from object storage.
     pub(crate) remote_prefetcher: RemotePrefetcher,
     pub(super) fetch_sessions: Arc<FetchSessionCache>,
@@ -66,6 +69,7 @@ impl ServerState {
             metrics,
             has_partition_metrics: true,
             log_filter: LogFilter::default(),
+            outbox: watch::Sender::new(None),
             remote_prefetcher: RemotePrefetcher::default(),
             is_stopping: watch::Sender::new(false),
             has_left: watch::Sender::new(false),

@@ -7,6 +7,7 @@ use kafka_protocol::messages::FetchRequest;
 use tokio::time::Instant;
 
 use crate::api::call::{ApiCall, ResponseResult};
+use crate::api::server::ServerState;
 use crate::limits::rate_meters::RateLimit;
 use crate::metadata::client_quotas::{QuotaKind, ResolvedQuota};
 use crate::metadata::clients::CONSOLE_LISTENER;
@@ -46,10 +47,7 @@ impl<'a> Quota<'a> {
         let principal = &*call.context.client.principal;
         let user = principal.strip_prefix("User:").unwrap_or(principal);
         let resolved = image.client_quotas().resolve(kind, user, &call.context.client_id)?;
-        let key = call.server.limits.rate_meters.key((kind, resolved.user, resolved.client_id));
-        let burst =
-            if kind == QuotaKind::ControllerMutationRate { MUTATION_BURST } else { BYTE_BURST };
-        Some(Self { call, kind, resolved, limit: RateLimit { key, rate: resolved.rate, burst } })
+        Some(Self { call, kind, resolved, limit: rate_limit(&call.server, kind, resolved) })
     }
 
     /// Returns the size limit of a fetch, in bytes: what is left of the burst, or a short turn
@@ -91,10 +89,7 @@ impl<'a> Quota<'a> {
 
     /// Counts a throttled request in the metrics.
     pub(super) fn record_throttle(&self, time: Duration) {
-        let ResolvedQuota { user, client_id, .. } = self.resolved;
-        let user = user.unwrap_or_default();
-        let client_id = client_id.unwrap_or_default();
-        self.call.server.metrics.record_throttle(self.kind.key(), user, client_id, time);
+        record_throttle(&self.call.server, self.kind, self.resolved, time);
     }
 
     /// Charges the estimated size of a `Fetch` response. If the quota is exhausted, throttles the
@@ -124,6 +119,23 @@ impl<'a> Quota<'a> {
     }
 }
 
+fn rate_limit(server: &ServerState, kind: QuotaKind, quota: ResolvedQuota<'_>) -> RateLimit {
+    let key = server.limits.rate_meters.key((kind, quota.user, quota.client_id));
+    let burst = if kind == QuotaKind::ControllerMutationRate { MUTATION_BURST } else { BYTE_BURST };
+    RateLimit { key, rate: quota.rate, burst }
+}
+
+fn record_throttle(
+    server: &ServerState,
+    kind: QuotaKind,
+    quota: ResolvedQuota<'_>,
+    time: Duration,
+) {
+    let user = quota.user.unwrap_or_default();
+    let client_id = quota.client_id.unwrap_or_default();
+    server.metrics.record_throttle(kind.key(), user, client_id, time);
+}
+
 /// Rounds up, so that a client that waits for this time is not throttled again.
 fn to_millis(time: Duration) -> i32 {
     i32::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(i32::MAX)
@@ -137,6 +149,20 @@ pub(super) fn charge_produce(call: &ApiCall, image: &MetadataImage) -> i32 {
         let bytes = call.body.len() + call.context.client_id.len();
         quota.throttle(quota.charge(bytes as u64))
     })
+}
+
+/// Charges the quota of a producer within the broker, whose user and client id are both `name`.
+/// Returns the time for which that producer must pause.
+pub(crate) fn charge_internal_producer(server: &ServerState, name: &str, bytes: u64) -> Duration {
+    let kind = QuotaKind::ProducerByteRate;
+    let Some(quota) = server.broker.image().client_quotas().resolve(kind, name, name) else {
+        return Duration::ZERO;
+    };
+    let time = server.limits.rate_meters.charge(rate_limit(server, kind, quota), bytes);
+    if !time.is_zero() {
+        record_throttle(server, kind, quota, time);
+    }
+    time
 }
 
 /// Limits the size of a `Fetch` request according to its client's quota.

@@ -342,6 +342,10 @@ impl ClusterJournal {
         self.replica.engine()
     }
 
+    pub(crate) fn id(&self) -> Option<JournalId> {
+        self.replica.journal_id()
+    }
+
     /// Returns whether all entries that existed at startup have been applied, and none is missing.
     pub(crate) fn is_ready(&self) -> bool {
         self.history_checked_at_ns.is_some()

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::{mem, vec};
 
 use futures_util::{Stream, StreamExt, stream};
+use straum_protocol::status::OutboxStatus;
 use tokio::sync::Mutex;
 
 use super::partition_metrics::{MAX_LAG_SERIES, MetricScan, Sample};
@@ -162,6 +163,7 @@ async fn render_head(server: &ServerState) -> Head {
     out.0.extend(coordinator);
     out.add("straum_ready", u8::from(is_ready), "1 if `/readyz` returns 200, and otherwise 0");
     measure_server(server, &mut out);
+    measure_outbox(server.outbox.borrow().as_ref(), &mut out);
     measure_pools(server.broker.pools(), &mut out);
     measure_process(&run_blocking(ProcessUsage::measure).await.unwrap_or_default(), &mut out);
     Head { text: out.0, is_ready }
@@ -270,6 +272,30 @@ fn measure_server(server: &ServerState, out: &mut Measurements) {
         DROPPED_LINES.load(Ordering::Relaxed),
         "Log lines, including audit events, that were dropped because stderr was not read fast \
          enough",
+    );
+}
+
+fn measure_outbox(status: Option<&OutboxStatus>, out: &mut Measurements) {
+    let contents = status.and_then(|status| status.contents.as_ref());
+    out.add_if_known(
+        "straum_outbox_problem",
+        status.map(|status| u8::from(status.problem.is_some())),
+        "1 while this broker cannot relay its `--outbox` or count the rows there, and otherwise 0",
+    );
+    out.add_if_known(
+        "straum_outbox_backlog_rows",
+        contents.map(|contents| contents.backlog_rows),
+        "Committed rows of the outbox that wait to be published",
+    );
+    out.add_if_known(
+        "straum_outbox_oldest_row_seconds",
+        contents.map(|contents| contents.oldest_row_seconds.unwrap_or_default()),
+        "Age of the oldest row that waits in the outbox, in seconds, or 0 if no row waits",
+    );
+    out.add_if_known(
+        "straum_outbox_failed_rows",
+        contents.map(|contents| contents.failed_rows),
+        "Rows of the outbox that were rejected, and wait in its table `failures`",
     );
 }
 

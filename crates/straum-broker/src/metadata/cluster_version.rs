@@ -9,7 +9,7 @@
 //! | Version | Since | What it adds |
 //! |---|---|---|
 //! | 1 | 0.2.0 | |
-//! | 2 | 0.3.0 | Entries that request a segment; Poly1305 between brokers; data tables; home brokers; retry backoff |
+//! | 2 | 0.3.0 | Entries that request a segment; Poly1305 between brokers; data tables; home brokers; retry backoff; outboxes |
 
 use straum_engine::{Engine, RegisterVersion};
 
@@ -102,6 +102,11 @@ impl ClusterVersion {
 
     /// Returns whether all brokers can read the commands and the state of a retry backoff.
     pub(crate) fn has_retry_backoff(self) -> bool {
+        self.level >= 2
+    }
+
+    /// Returns whether the journal may have the registers of outboxes.
+    pub(crate) fn has_outboxes(self) -> bool {
         self.level >= 2
     }
 

@@ -463,11 +463,14 @@ impl MetadataImage {
     /// configs are unchanged since this image.
     pub(crate) fn require_topic_unchanged(&self, name: &str) -> WriteBatch {
         let mut batch = self.require_broker_configs_unchanged();
-        batch.require_version(
-            &topics::register_name(name),
-            self.topic(name).map_or(0, |topic| topic.version),
-        );
+        self.require_topic(&mut batch, name);
         batch
+    }
+
+    /// Makes a write batch apply only if the topic (or its absence) is unchanged since this image.
+    pub(crate) fn require_topic(&self, batch: &mut WriteBatch, name: &str) {
+        let version = self.topic(name).map_or(0, |topic| topic.version);
+        batch.require_version(&topics::register_name(name), version);
     }
 }
 

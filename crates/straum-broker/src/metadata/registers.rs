@@ -66,6 +66,10 @@ pub(crate) const GROUP_PREFIX: &str = "groups/";
 /// The prefix of the continuation registers of member values that exceed one register.
 pub const CONTINUATION_PREFIX: &str = "groups-rest/";
 
+/// The prefix of outboxes. The outbox's id is the rest of the name, and the value holds the claim
+/// that was published last, in JSON.
+pub(crate) const OUTBOX_PREFIX: &str = "outbox/";
+
 /// What a register holds, in an operator's terms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RegisterSubject<'a> {

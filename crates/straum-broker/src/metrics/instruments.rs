@@ -239,6 +239,7 @@ pub(super) struct EventLoopInstruments {
     pub(super) queued_requests: Gauge,
     pub(super) longest_job: Gauge<f64, AtomicU64>,
     pub(super) appended_records: Counter,
+    pub(super) outbox_records: Counter,
 }
 
 impl Default for EventLoopInstruments {
@@ -253,6 +254,7 @@ impl Default for EventLoopInstruments {
             queued_requests: Gauge::default(),
             longest_job: Gauge::default(),
             appended_records: Counter::default(),
+            outbox_records: Counter::default(),
         }
     }
 }
@@ -285,6 +287,11 @@ impl EventLoopInstruments {
             "appended_records",
             "Records appended by producers",
             self.appended_records.clone(),
+        );
+        registry.register(
+            "outbox_records",
+            "Records that this broker has published from the outbox",
+            self.outbox_records.clone(),
         );
         self
     }

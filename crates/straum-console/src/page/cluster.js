@@ -1,4 +1,4 @@
-// The cluster page: brokers, the database, listeners, open transactions and logged warnings.
+// The cluster page: brokers, the database, the outbox, listeners, open transactions and logged warnings.
 import { allows, callApi, session } from './api.js'
 import { badge, card, element, emptyState, footnote, muted, notice, pageHeader, table, unknownsNotice, updateContent } from './dom.js'
 import { formatAge, formatBytes, formatDuration, formatLatency, formatNumber, formatPartitions, formatTimestamp, toSentence, UNKNOWN } from './format.js'
@@ -17,6 +17,7 @@ export async function showCluster(container) {
       unknownsNotice(cluster.unknowns),
       card(null, brokerTable(cluster)), footnote('Cluster ID: ', element('code', {}, cluster.id), ` · Cluster version: ${cluster.version}`),
       cluster.database && databaseSection(cluster.database),
+      cluster.outbox && outboxSection(cluster.outbox),
       card('Listeners of this broker', listenerTable(listeners)),
       card('Open transactions', transactionTable(cluster)),
       card('Logged warnings', warningTable(loggedWarnings(cluster))))
@@ -46,6 +47,21 @@ function databaseSection({ primary, version, replication, commit_latency_ms, siz
   const columns = [['Primary', 'name'], ['PostgreSQL'], ['Replication'], ['Commit latency', 'number'], ['Size', 'number']]
   const row = [primary, version, replication, formatLatency(commit_latency_ms / 1000), formatBytes(size_bytes)]
   return element('div', {}, card('Database', table(columns, [row])), warnings.map(warning => notice('warning', toSentence(warning))))
+}
+
+function outboxSection({ database, problem, contents }) {
+  const columns = [['Database', 'name'], ['Backlog', 'number'], ['Oldest row', 'number'], ['Failed rows', 'number'], ['Last relayed']]
+  const { backlog_rows, oldest_row_seconds, failed_rows, last_claim, failures = [] } = contents ?? {}
+  const absent = contents ? '–' : UNKNOWN
+  const row = [
+    database, formatNumber(backlog_rows), oldest_row_seconds == null ? absent : formatAge(oldest_row_seconds * 1000), formatNumber(failed_rows),
+    last_claim ? `${formatAge(last_claim.seconds_ago * 1000)} ago, by broker ${last_claim.broker_id}` : absent,
+  ]
+  const failureColumns = [['Topic', 'name'], ['Rows', 'number'], ['Reason', 'wide']]
+  return element('div', {},
+    card('Outbox', table(columns, [row])),
+    problem && notice('bad', toSentence(problem)),
+    failures.length > 0 && card('Failed rows of the outbox', table(failureColumns, failures.map(({ topic, rows, reason }) => [topic, formatNumber(rows), toSentence(reason)]))))
 }
 
 const listenerTable = listeners => table([['Listen address', 'name'], ['Protocol'], ['Advertised address']],

@@ -11,6 +11,9 @@ const MAX_PROBLEMS_PER_KIND = 3
 const LONG_TRANSACTION_MS = 60e3
 const RECENT_WARNING_MS = 600e3
 
+/** The age of the oldest row at which an outbox is behind. */
+const LATE_OUTBOX_SECONDS = 60
+
 let listeners = null
 let pending = null
 
@@ -30,6 +33,7 @@ async function runChecks() {
     ...storageProblems(cluster),
     ...cluster.brokers.flatMap(brokerProblems),
     ...limit(cluster.failed_brokers.map(failureProblem), 'broker', 'cluster'),
+    ...outboxProblems(cluster.outbox ?? {}),
     ...listeners.flatMap(listenerProblems),
     ...limit(groups.groups.flatMap(groupProblems), 'consumer group', 'groups'),
     ...limit(oldTransactions.map(transaction => transactionProblem(transaction, cluster.now_ms)), 'open transaction', 'cluster'),
@@ -83,6 +87,17 @@ function brokerProblems({ id, error, write_failure, diagnosis, disk }) {
 
 const failureProblem = ({ id, address, seconds_ago }) => problem('warning',
   `Broker ${id} at ${address} failed ${formatAge(seconds_ago * 1000)} ago.`, 'The other brokers have taken over its partitions and groups.', 'cluster')
+
+function outboxProblems({ problem: cause, contents }) {
+  const { backlog_rows, oldest_row_seconds, failed_rows } = contents ?? {}
+  return [
+    cause && problem('bad', 'This broker has a problem with the outbox.', toSentence(cause), 'cluster'),
+    oldest_row_seconds > LATE_OUTBOX_SECONDS && problem('warning',
+      `The outbox is ${formatAge(oldest_row_seconds * 1000)} behind.`, `Its backlog is ${pluralize(backlog_rows, 'row')}.`, 'cluster'),
+    failed_rows > 0 && problem('warning',
+      `The outbox has ${pluralize(failed_rows, 'failed row')}.`, 'Remove the cause, and then call the function retry_failures in its database.', 'cluster'),
+  ].filter(Boolean)
+}
 
 function listenerProblems({ addresses, advertised, error, accepts_remote, advertised_is_local }) {
   const advice = 'Set --advertise to an address that clients can reach.'

@@ -21,6 +21,7 @@ use straum_protocol::tls::{identity, provider};
 use tokio_postgres::config::SslMode;
 
 use super::error::PostgresError;
+use super::schema::SchemaKind;
 
 /// The parameters that are interpreted here, with their environment variables. The last three are
 /// unknown to libpq.
@@ -38,7 +39,7 @@ const OWN_PARAMETERS: [(&str, &str); 15] = [
     ("sslcert", "PGSSLCERT"),
     ("sslkey", "PGSSLKEY"),
     ("schema", ""),
-    ("password_file", "STRAUM_POSTGRES_PASSWORD_FILE"),
+    ("password_file", PASSWORD_FILE_VARIABLE),
     ("durability", ""),
 ];
 
@@ -57,7 +58,9 @@ const CLIENT_PARAMETERS: [(&str, &str); 8] = [
 /// The values of parameters, by name.
 type Parameters = BTreeMap<&'static str, String>;
 
-const DEFAULT_SCHEMA: &str = "straum";
+/// It overrides the password in a URL, so it applies only to a cluster's own database.
+const PASSWORD_FILE_VARIABLE: &str = "STRAUM_POSTGRES_PASSWORD_FILE";
+
 const DEFAULT_PORT: u16 = 5432;
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -106,6 +109,7 @@ pub(super) struct Endpoint {
 #[derive(Clone)]
 pub struct PostgresConfig {
     parameters: Parameters,
+    pub(super) kind: SchemaKind,
     /// Never empty.
     pub(super) hosts: Vec<Endpoint>,
     /// The time limit for each address of each host.
@@ -137,6 +141,10 @@ impl fmt::Debug for PostgresConfig {
 
 fn decode(text: &str) -> Result<String, ConfigError> {
     Ok(percent_decode_str(text).decode_utf8().map_err(|_| ConfigError::Malformed)?.into())
+}
+
+fn strip_scheme(url: &str) -> Option<&str> {
+    url.strip_prefix("postgres://").or_else(|| url.strip_prefix("postgresql://"))
 }
 
 /// Splits the part of a URL after `://` into its parameters.
@@ -232,8 +240,18 @@ impl PostgresConfig {
     /// # Errors
     /// Fails if the URL or a variable is invalid.
     pub(crate) fn parse(url: &str) -> Result<Option<Self>, ConfigError> {
-        let rest = url.strip_prefix("postgres://").or_else(|| url.strip_prefix("postgresql://"));
-        rest.map(|rest| Self::new(split_url(rest)?, |name| env::var(name).ok())).transpose()
+        let parse = |rest| Self::new(split_url(rest)?, |name| env::var(name).ok());
+        strip_scheme(url).map(parse).transpose()
+    }
+
+    /// Parses the URL of an outbox, and takes what it omits from the `PG*` variables.
+    ///
+    /// # Errors
+    /// Fails if the URL or a variable is invalid.
+    pub fn parse_outbox(url: &str) -> Result<Self, ConfigError> {
+        let parameters = split_url(strip_scheme(url).ok_or(ConfigError::Malformed)?)?;
+        let variable = |name: &str| env::var(name).ok().filter(|_| name != PASSWORD_FILE_VARIABLE);
+        Ok(Self { kind: SchemaKind::Outbox, ..Self::new(parameters, variable)? })
     }
 
     fn new(
@@ -275,15 +293,22 @@ impl PostgresConfig {
         let hosts = parse_hosts(get("host"), get("port"))?;
         assert!(!hosts.is_empty(), "even an empty list names the default host");
         let (instance, _) = uuid::Uuid::new_v4().as_u64_pair();
-        Ok(Self { parameters, hosts, connect_timeout, instance, client: Box::new(client) })
+        let kind = SchemaKind::Cluster;
+        Ok(Self { parameters, kind, hosts, connect_timeout, instance, client: Box::new(client) })
     }
 
     fn get(&self, name: &str) -> Option<&str> {
         self.parameters.get(name).map(String::as_str)
     }
 
-    pub(super) fn schema(&self) -> &str {
-        self.get("schema").unwrap_or(DEFAULT_SCHEMA)
+    /// Returns the schema's name, which consists of lowercase letters, digits and underscores.
+    pub fn schema(&self) -> &str {
+        self.get("schema").unwrap_or(self.kind.default_name())
+    }
+
+    /// Replaces each `straum.` in SQL by the schema's name.
+    pub(super) fn qualify(&self, sql: &str) -> String {
+        sql.replace("straum.", &format!("\"{}\".", self.schema()))
     }
 
     pub(super) fn host_name(&self, index: usize) -> String {

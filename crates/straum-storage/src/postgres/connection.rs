@@ -49,12 +49,16 @@ pub(super) enum Lane {
     ReadObject,
     /// Reads the state of the server. It never waits for a standby or for a lock on a table.
     Monitor,
+    /// Changes the state of an outbox.
+    Relay,
+    /// Reads up to this many bytes of an outbox's rows.
+    ReadClaim(usize),
 }
 
 impl Lane {
     pub(super) fn connections(self) -> Range<usize> {
         match self {
-            Self::Append(_) => 0..1,
+            Self::Append(_) | Self::Relay | Self::ReadClaim(_) => 0..1,
             Self::ReadJournal => 1..2,
             Self::Maintenance => 2..3,
             Self::Upload(_) => 3..4,
@@ -74,6 +78,8 @@ impl Lane {
             Self::WriteObject => "WriteObject",
             Self::ReadObject => "ReadObject",
             Self::Monitor => "Monitor",
+            Self::Relay => "Relay",
+            Self::ReadClaim(_) => "ReadClaim",
         }
     }
 
@@ -102,8 +108,10 @@ impl Lane {
     pub(super) fn expected_time(self) -> Duration {
         Duration::from_secs(match self {
             // One more second for each MiB.
-            Self::Append(size_bytes) | Self::Upload(size_bytes) => 3 + (size_bytes >> 20) as u64,
-            Self::ReadJournal | Self::Monitor => 3,
+            Self::Append(size_bytes) | Self::Upload(size_bytes) | Self::ReadClaim(size_bytes) => {
+                3 + (size_bytes >> 20) as u64
+            }
+            Self::ReadJournal | Self::Monitor | Self::Relay => 3,
             Self::Maintenance | Self::WriteObject | Self::ReadObject => 10,
         })
     }
@@ -276,8 +284,7 @@ impl Database {
             None => self.connect(&comment).await?,
         };
 
-        let statement =
-            comment.clone() + &text.replace("straum.", &format!("\"{}\".", self.schema()));
+        let statement = comment.clone() + &self.config.qualify(text);
         let Session { client, messages, target, .. } = &mut session;
         let request = async {
             match values {

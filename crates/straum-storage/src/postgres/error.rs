@@ -222,6 +222,11 @@ impl PostgresError {
         }
     }
 
+    /// Returns whether the server has rejected the credentials, or the role lacks a privilege.
+    pub fn is_denial(&self) -> bool {
+        self.cause() == Cause::Credentials || self.has_code(&SqlState::INSUFFICIENT_PRIVILEGE)
+    }
+
     pub(super) fn cause(&self) -> Cause {
         match self {
             Self::NoHost(errors) => {

@@ -25,9 +25,10 @@ use tokio_postgres::{AsyncMessage, Client, Row};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::config::Endpoint;
-use super::connection::{Database, Values};
+use super::connection::{Database, Values, only_row};
 use super::durability::is_neon;
 use super::error::{HostError, PostgresError};
+use super::schema::SchemaKind;
 
 /// How long an attempt to connect runs alone, before the next attempt starts beside it.
 const HEAD_START: Duration = Duration::from_secs(2);
@@ -37,6 +38,10 @@ const SEARCH_PAUSE: Duration = Duration::from_millis(250);
 
 /// The comment of a connection that replaces no backend.
 pub(super) const NO_BACKEND: &str = "/* no backend */";
+
+/// Reads a primary's timeline, which rises with every promotion.
+pub(super) const TIMELINE: &str =
+    "SELECT ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer";
 
 /// Checks a new connection's server, and terminates this cluster's abandoned backends (rule 6): the
 /// one that the connection replaces (`$2`), those that hold locks while they wait for a paused
@@ -53,7 +58,7 @@ const ADMIT_CONNECTION: &str = "
             ))
     ), EXISTS (
         SELECT FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace
-        WHERE nspname = $3 AND relname = 'cluster'
+        WHERE nspname = $3 AND relname = $4
     )";
 
 /// The columns of [`ADMIT_CONNECTION`]. Column 3, the number of terminated backends, is not read.
@@ -208,6 +213,7 @@ pub struct HostRole {
     pub is_primary: bool,
     /// Its setting `synchronous_standby_names`.
     pub standby_names: String,
+    /// Whether it has the cluster or, for the client of an outbox, the outbox.
     has_cluster: bool,
     has_other_cluster: bool,
 }
@@ -243,6 +249,24 @@ impl Database {
             *preference = SearchStart { target: session.target, is_avoided: false };
         }
         Ok(session)
+    }
+
+    /// Moves all connections to a primary with a newer timeline, if there is one. A deposed primary
+    /// keeps serving reads, so a client that writes nothing must look for its successor.
+    ///
+    /// # Errors
+    /// Fails if no primary is reachable.
+    pub async fn follow_promotion(&self) -> Result<(), PostgresError> {
+        let Some(timeline) = self.read_optional::<i32>(TIMELINE).await? else { return Ok(()) };
+        let start = SearchStart { is_avoided: true, ..*self.preference.lock() };
+        let mut session = self.find_primary(start, NO_BACKEND).await?;
+        let rows = timeout(HEAD_START, session.query(TIMELINE, &[])).await;
+        let row = only_row(rows.unwrap_or(Err(PostgresError::Timeout(HEAD_START)))?)?;
+        if row.try_get::<_, i32>(0)? > timeline {
+            *self.preference.lock() = SearchStart { target: session.target, is_avoided: false };
+            self.retire_connections();
+        }
+        Ok(())
     }
 
     /// Searches for the primary. While the search waits for a silent address, it is repeated, because
@@ -384,8 +408,13 @@ impl Database {
 
         let prefix = self.comment_prefix();
         let schema = self.schema();
-        let values =
-            [(&prefix as _, Type::TEXT), (&comment as _, Type::TEXT), (&schema as _, Type::TEXT)];
+        let root_table = self.config.kind.root_table();
+        let values = [
+            (&prefix as _, Type::TEXT),
+            (&comment as _, Type::TEXT),
+            (&schema as _, Type::TEXT),
+            (&root_table as _, Type::TEXT),
+        ];
         let row = {
             // These warnings concern no commit: they come from the startup, or name a backend that
             // has already exited.
@@ -399,7 +428,9 @@ impl Database {
         };
         let standby_names: String = row.try_get(admit_column::STANDBY_NAMES)?;
         let has_durable_storage = self.config.has_durable_storage() || is_neon(&standby_names);
-        if !has_durable_storage && !row.try_get::<_, bool>(admit_column::HAS_FSYNC)? {
+        // How durable an application's database is, is that application's decision.
+        let needs_fsync = self.config.kind == SchemaKind::Cluster && !has_durable_storage;
+        if needs_fsync && !row.try_get::<_, bool>(admit_column::HAS_FSYNC)? {
             return Err(PostgresError::FsyncOff);
         }
 

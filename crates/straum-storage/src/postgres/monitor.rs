@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use super::connection::Database;
 use super::durability::Durability;
 use super::error::{Cause, PostgresError};
-use super::hosts::NO_BACKEND;
+use super::hosts::{NO_BACKEND, TIMELINE};
 use crate::metrics::PostgresGauges;
 
 /// The interval between reads of the durability. Their responses also show that the server is alive.
@@ -22,9 +22,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// For how long a password that cannot change may be rejected. A standby that was just promoted, or
 /// a pooler, can reject a valid password for a moment.
 const MAX_REJECTION_TIME: Duration = Duration::from_secs(20);
-
-const TIMELINE: &str =
-    "SELECT ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer";
 
 const SIZE: &str = "SELECT pg_database_size(current_database())";
 

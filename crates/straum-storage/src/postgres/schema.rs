@@ -1,4 +1,4 @@
-//! Creates and inspects a cluster's schema.
+//! Creates and inspects a cluster's schema. An outbox's schema is created in the same way.
 
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
@@ -17,6 +17,38 @@ const SCHEMA: &str = concat!(include_str!("schema.sql"), include_str!("revision.
 const REVISION: &str = include_str!("revision.sql");
 const DATA_TABLES: &str = include_str!("data_tables.sql");
 
+/// What a schema holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SchemaKind {
+    Cluster,
+    Outbox,
+}
+
+impl SchemaKind {
+    pub(super) fn default_name(self) -> &'static str {
+        match self {
+            Self::Cluster => "straum",
+            Self::Outbox => "outbox",
+        }
+    }
+
+    /// Returns the table by which an installed schema is recognized.
+    pub(super) fn root_table(self) -> &'static str {
+        match self {
+            Self::Cluster => "cluster",
+            Self::Outbox => "relay",
+        }
+    }
+
+    /// Returns the script that creates the tables.
+    pub(super) fn script(self) -> &'static str {
+        match self {
+            Self::Cluster => SCHEMA,
+            Self::Outbox => include_str!("outbox.sql"),
+        }
+    }
+}
+
 /// The contents of the `cluster` table.
 #[derive(Debug)]
 pub(crate) struct ClusterRow {
@@ -27,7 +59,7 @@ pub(crate) struct ClusterRow {
     pub(super) epoch: i64,
 }
 
-/// How much of a cluster's schema exists.
+/// How much of a schema exists.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SchemaState {
     Missing,
@@ -38,11 +70,12 @@ enum SchemaState {
 impl Database {
     async fn find_schema(&self) -> Result<SchemaState, PostgresError> {
         let statement = "
-            SELECT EXISTS (SELECT FROM pg_class WHERE relnamespace = n.oid AND relname = 'cluster')
+            SELECT EXISTS (SELECT FROM pg_class WHERE relnamespace = n.oid AND relname = $2)
             FROM pg_namespace n WHERE nspname = $1";
         let schema = self.schema();
-        let rows =
-            self.query_any_host(Lane::Maintenance, statement, &[(&schema, Type::TEXT)]).await?;
+        let root_table = self.config.kind.root_table();
+        let values = [(&schema as _, Type::TEXT), (&root_table as _, Type::TEXT)];
+        let rows = self.query_any_host(Lane::Maintenance, statement, &values).await?;
         let Some(row) = rows.first() else { return Ok(SchemaState::Missing) };
         let has_tables: bool = row.try_get(0)?;
         Ok(if has_tables { SchemaState::WithTables } else { SchemaState::WithoutTables })
@@ -78,10 +111,11 @@ impl Database {
 
     /// Returns the script that creates the schema and its tables, or `None` if they exist.
     async fn creation_script(&self) -> Result<Option<String>, PostgresError> {
+        let script = self.config.kind.script();
         // `IF NOT EXISTS` would need the privilege to create schemas even if this schema exists.
         Ok(match self.find_schema().await? {
-            SchemaState::Missing => Some(format!("CREATE SCHEMA \"{}\"; {SCHEMA}", self.schema())),
-            SchemaState::WithoutTables => Some(SCHEMA.into()),
+            SchemaState::Missing => Some(format!("CREATE SCHEMA \"{}\"; {script}", self.schema())),
+            SchemaState::WithoutTables => Some(script.into()),
             SchemaState::WithTables => None,
         })
     }
@@ -128,16 +162,16 @@ impl Database {
         }
     }
 
-    /// Creates the schema and its tables, unless they exist or another process is faster.
-    async fn create_tables(&self) -> Result<(), PostgresError> {
-        let Some(script) = self.creation_script().await? else { return Ok(()) };
-        let Err(error) = self.run_script(Lane::Maintenance, &script).await else { return Ok(()) };
+    /// Creates the schema and its tables. Returns false if they exist or another process is faster.
+    pub(super) async fn create_tables(&self) -> Result<bool, PostgresError> {
+        let Some(script) = self.creation_script().await? else { return Ok(false) };
+        let Err(error) = self.run_script(Lane::Maintenance, &script).await else { return Ok(true) };
 
         let duplicates =
             [SqlState::DUPLICATE_SCHEMA, SqlState::DUPLICATE_TABLE, SqlState::UNIQUE_VIOLATION];
         let has_lost_race = duplicates.iter().any(|code| error.has_code(code))
             && self.find_schema().await? == SchemaState::WithTables;
-        if has_lost_race { Ok(()) } else { Err(error) }
+        if has_lost_race { Ok(false) } else { Err(error) }
     }
 
     pub(super) async fn has_data_tables(&self) -> Result<bool, PostgresError> {
@@ -204,7 +238,10 @@ impl Database {
     }
 
     /// Checks that abandoned backends can be found and terminated (rule 6).
-    async fn check_backends_are_visible(&self) -> Result<(), PostgresError> {
+    ///
+    /// # Errors
+    /// Returns [`PostgresError::HiddenBackends`] if they cannot, or the error of a statement.
+    pub async fn check_backends_are_visible(&self) -> Result<(), PostgresError> {
         let statement = "
             SELECT WHERE current_setting('track_activities')::boolean AND (
                 pg_has_role(session_user, 'USAGE')

@@ -11,6 +11,14 @@ const BROKER_CONNECTIONS: usize = CONNECTIONS + 1;
 /// The number of brokers in a typical cluster.
 const TYPICAL_BROKERS: usize = 3;
 
+/// Finds a timeout of the server that is shorter than a slow statement.
+pub(super) const SHORT_TIMEOUTS: &str =
+    "SELECT name || ' = ' || current_setting(name) || ' fails statements that are only slow; run '
+        'ALTER ROLE ' || quote_ident(session_user) || ' SET ' || name || ' = 0'
+    FROM pg_settings WHERE CASE
+        WHEN name IN ('statement_timeout', 'lock_timeout', 'transaction_timeout')
+        THEN setting::integer BETWEEN 1 AND 29999 END";
+
 /// The settings that endanger the cluster, or other users of the database.
 const WARNINGS: [&str; 9] = [
     "SELECT 'the * in synchronous_standby_names lets a logical replication client confirm commits, '
@@ -38,11 +46,7 @@ const WARNINGS: [&str; 9] = [
         || quote_ident(session_user) || ' SET ' || name || ' = 0'
     FROM unnest('{pgaudit.log_parameter, log_parameter_max_length_on_error}'::text[]) name
     WHERE current_setting(name, true) NOT IN ('off', '0')",
-    "SELECT name || ' = ' || current_setting(name) || ' fails statements that are only slow; run '
-        'ALTER ROLE ' || quote_ident(session_user) || ' SET ' || name || ' = 0'
-    FROM pg_settings WHERE CASE
-        WHEN name IN ('statement_timeout', 'lock_timeout', 'transaction_timeout')
-        THEN setting::integer BETWEEN 1 AND 29999 END",
+    SHORT_TIMEOUTS,
     "SELECT 'autovacuum does not run, so the journal grows without end; set ' || name || ' = on'
     FROM unnest('{autovacuum, track_counts}'::text[]) name WHERE current_setting(name) = 'off'",
     "SELECT 'the replication slot ' || slot_name || ' is inactive, and retains the WAL of every '
@@ -99,7 +103,7 @@ impl Database {
         self.run_checks(&TUNING).await
     }
 
-    async fn run_checks(&self, checks: &[&str]) -> Result<Vec<String>, PostgresError> {
+    pub(super) async fn run_checks(&self, checks: &[&str]) -> Result<Vec<String>, PostgresError> {
         let mut findings = Vec::new();
         for check in checks {
             findings.extend(self.read_optional(&check.replace("$schema", self.schema())).await?);

@@ -5,6 +5,7 @@ pub(super) mod acl;
 pub(super) mod cluster;
 mod consume;
 pub(super) mod group;
+pub(super) mod outbox;
 mod output;
 mod produce;
 pub(super) mod quota;
@@ -21,6 +22,7 @@ use kafka_protocol::error::ResponseError;
 use output::Output;
 use straum_client::Client;
 use straum_client::error::ClientError;
+use straum_storage::postgres::outbox::OutboxError;
 
 use super::client_options::{ClientOptions, OptionsError, bootstrap_servers};
 
@@ -85,6 +87,8 @@ pub(super) enum AdminError {
     #[error(transparent)]
     Options(#[from] OptionsError),
     #[error(transparent)]
+    Outbox(#[from] OutboxError),
+    #[error(transparent)]
     Io(#[from] io::Error),
     #[error("{0}")]
     Usage(String),
@@ -109,12 +113,15 @@ impl AdminError {
             Self::Usage(_) | Self::Options(_) => EXIT_USAGE,
             Self::Client(ClientError::Unreachable(_)) => EXIT_UNREACHABLE,
             _ if self.has_code(ResponseError::RequestTimedOut) => EXIT_UNREACHABLE,
-            Self::Client(ClientError::Authentication(_)) => EXIT_DENIED,
+            Self::Client(ClientError::Authentication(_))
+            | Self::Outbox(OutboxError::Privilege(_)) => EXIT_DENIED,
             Self::Client(error) if error.is_denied() => EXIT_DENIED,
             Self::Client(error) if error.is_not_found() => EXIT_NOT_FOUND,
-            Self::NotFound(_) => EXIT_NOT_FOUND,
+            Self::NotFound(_) | Self::Outbox(OutboxError::NotInstalled) => EXIT_NOT_FOUND,
+            Self::Outbox(OutboxError::Postgres(error)) if error.is_transient() => EXIT_UNREACHABLE,
+            Self::Outbox(OutboxError::Postgres(error)) if error.is_denial() => EXIT_DENIED,
             Self::WithNote { error, .. } => error.exit_code(),
-            Self::Client(_) | Self::Io(_) | Self::Failed(_) => EXIT_FAILED,
+            Self::Client(_) | Self::Outbox(_) | Self::Io(_) | Self::Failed(_) => EXIT_FAILED,
         }
     }
 

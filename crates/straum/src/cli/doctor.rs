@@ -1,5 +1,5 @@
 //! `straum doctor`: repeats the steps of a client's connection and reports the first that fails, or
-//! checks that storage has the guarantees that a cluster needs.
+//! checks that storage has the guarantees that a cluster needs, or that an outbox can be relayed.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -8,10 +8,15 @@ use std::io::{self, Write};
 use kafka_protocol::messages::MetadataRequest;
 use straum_client::connection::{Connector, Endpoint, explain};
 use straum_client::error::ClientError;
+use straum_protocol::status::OutboxStatus;
 use straum_storage::cluster_storage::{ClusterStorage, StorageUrls, UrlError, is_memory_url};
+use straum_storage::postgres::config::PostgresConfig;
 use straum_storage::postgres::connection::Database;
+use straum_storage::postgres::durability::Durability;
 use straum_storage::postgres::error::PostgresError;
+use straum_storage::postgres::outbox::{Outbox, OutboxError};
 
+use super::admin::outbox::list_warnings;
 use super::client_options::{ClientOptions, OptionsError, bootstrap_servers};
 use super::settings::ListenAddress;
 
@@ -50,6 +55,10 @@ pub struct DoctorArgs {
     #[arg(long, value_name = "URL")]
     journal: Option<String>,
 
+    /// Check the outbox with this PostgreSQL URL, as in `serve --outbox`.
+    #[arg(long, value_name = "URL", conflicts_with_all = ["target", "bootstrap_server", "journal"])]
+    outbox: Option<String>,
+
     #[command(flatten)]
     options: ClientOptions,
 }
@@ -67,6 +76,8 @@ enum DoctorError {
     Urls(#[from] UrlError),
     #[error(transparent)]
     Postgres(#[from] PostgresError),
+    #[error(transparent)]
+    Outbox(#[from] OutboxError),
     #[error("cannot use {url}: {source}")]
     Storage { url: String, source: Box<dyn Error> },
 }
@@ -79,8 +90,11 @@ pub(super) fn run(args: &DoctorArgs, out: &mut impl Write) -> bool {
     let target = &bootstrap_servers(explicit, &properties);
     let is_url = target.contains("://") || is_memory_url(target) || target.contains(['=', '@']);
     let is_broker = args.journal.is_none() && (!is_url || target.parse::<ListenAddress>().is_ok());
-    let result =
-        if is_broker { check_broker(target, args, out) } else { check_storage(target, args, out) };
+    let result = match &args.outbox {
+        Some(url) => check_outbox(url, out),
+        None if is_broker => check_broker(target, args, out),
+        None => check_storage(target, args, out),
+    };
     result.unwrap_or_else(|error| {
         writeln!(out, "✗ {error}").ok();
         false
@@ -134,7 +148,44 @@ async fn check_database(database: &Database, out: &mut impl Write) -> Result<boo
             writeln!(out, "! for more than a few MB/s, set on all servers {setting}")?;
         }
     }
+    check_hosts(database, &durability, out).await
+}
 
+/// Returns whether the role can relay the outbox, on every host. This changes nothing.
+fn check_outbox(url: &str, out: &mut impl Write) -> Result<bool, DoctorError> {
+    let outbox = Outbox::new(&PostgresConfig::parse_outbox(url).map_err(UrlError::from)?)?;
+    let database = outbox.database();
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let durability = database.read_durability().await?;
+        writeln!(out, "✓ {outbox} is a PostgreSQL {} primary", durability.version)?;
+        outbox.check().await?;
+        database.check_backends_are_visible().await?;
+        writeln!(out, "✓ the outbox is installed, and the role can relay it")?;
+        match durability.warning() {
+            Some(_) => writeln!(
+                out,
+                "! a failover or a power loss of this database can lose commits, which can repeat \
+                 records; for exactly once, it needs fsync = on and synchronous_standby_names, or \
+                 replicated storage and durability=storage in the URL"
+            )?,
+            None => writeln!(out, "✓ {}", durability.replication())?,
+        }
+        for warning in outbox.read_warnings().await? {
+            writeln!(out, "! {warning}")?;
+        }
+        for warning in list_warnings(&outbox.read_contents().await?) {
+            writeln!(out, "! {warning}")?;
+        }
+        check_hosts(database, &durability, out).await
+    })
+}
+
+/// Reports the role of each host in a database's URL. Returns whether every host is usable.
+async fn check_hosts(
+    database: &Database,
+    durability: &Durability,
+    out: &mut impl Write,
+) -> Result<bool, DoctorError> {
     let mut is_usable = true;
     let mut has_primary = false;
     for (host, role) in database.probe_hosts().await {
@@ -194,6 +245,7 @@ fn check_broker(
 
     let mut failures = BTreeSet::new();
     let mut warnings = BTreeSet::new();
+    let mut outbox_contents = None;
     for broker in &metadata.brokers {
         let endpoint = Endpoint::broker(*broker.node_id, &broker.host, broker.port);
         let status = async { connector.connect(&endpoint, timeout).await?.into_status().await };
@@ -207,10 +259,15 @@ fn check_broker(
         writeln!(out, "✓ the advertised address {} is reachable", endpoint.address)?;
         warnings.extend(health.database.into_iter().flat_map(|database| database.warnings));
         failures.extend(health.diagnosis.map(|diagnosis| diagnosis.to_string()));
+        if let Some(OutboxStatus { database, problem, contents }) = health.outbox {
+            failures.extend(problem.map(|problem| format!("the outbox in {database}: {problem}")));
+            outbox_contents = outbox_contents.or(contents);
+        }
         if health.brokers_without_listener > 0 {
             failures.insert(INCOMPLETE_LISTENER.into());
         }
     }
+    warnings.extend(outbox_contents.iter().flat_map(list_warnings));
     for warning in warnings {
         writeln!(out, "! {warning}")?;
     }

@@ -11,6 +11,7 @@ use straum_engine::files::is_out_of_space;
 use straum_engine::{OpenError, Rejection};
 use straum_storage::StoreOpenError;
 use straum_storage::cluster_storage::UrlError;
+use straum_storage::postgres::error::PostgresError;
 
 use super::client_auth::ClientAuthError;
 use super::jwks::JwksError;
@@ -48,6 +49,8 @@ pub(super) enum ServeError {
     StoreUrl { url: String, source: StoreOpenError },
     #[error(transparent)]
     Urls(#[from] UrlError),
+    #[error("cannot use --outbox: {0}")]
+    Outbox(PostgresError),
     #[error(transparent)]
     Tls(#[from] TlsError),
     #[error(
@@ -138,6 +141,7 @@ impl ServeError {
             | Self::UnreachableStorage { .. } => EXIT_RETRIABLE,
             Self::StoreUrl { .. }
             | Self::Urls(_)
+            | Self::Outbox(_)
             | Self::Tls(_)
             | Self::MissingCertificate { .. }
             | Self::UnusedCertificate

@@ -36,6 +36,7 @@ use straum_engine::{Now, OpenError, TornTail, system};
 use straum_storage::StoreOpenError;
 use straum_storage::cluster_storage::{ClusterStorage, IfEmpty, StorageOpenError, StorageUrls};
 use straum_storage::location;
+use straum_storage::postgres::outbox::Outbox;
 use straum_storage::probe::ProbeError;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
@@ -122,6 +123,8 @@ fn start_and_serve(
         .build()?;
     let stop = runtime.block_on(async { StopSignal::exit_during_startup() })?;
 
+    let outbox =
+        settings.outbox()?.as_ref().map(Outbox::new).transpose().map_err(ServeError::Outbox)?;
     let metrics = Metrics::default();
     let tls = listeners::load_certificate(settings, &metrics)?;
     let listeners = runtime.block_on(listeners::bind_all(settings, tls.as_ref()))?;
@@ -157,7 +160,8 @@ fn start_and_serve(
         }));
     }
 
-    let result = runtime.block_on(serve(settings, listeners, tls, Arc::new(server), stop, stopped));
+    let server = Arc::new(server);
+    let result = runtime.block_on(serve(settings, listeners, tls, outbox, server, stop, stopped));
     // The remaining tasks serve clients that are not reading their responses. Let their threads die
     // with the process: glibc 2.36 can crash when an exiting thread is detached (sourceware bug
     // 19951).
@@ -424,6 +428,7 @@ async fn serve(
     settings: &Settings,
     listeners: Vec<BoundListener>,
     tls: Option<Arc<TlsAcceptor>>,
+    outbox: Option<Outbox>,
     server: Arc<ServerState>,
     stop: StopSignal,
     mut stopped: BrokerExitReceiver,
@@ -448,6 +453,10 @@ async fn serve(
     let stop = stop.into_graceful();
     start_listeners(settings, listeners, tls, &server).await?;
     start_maintenance(settings, &server);
+    if let Some(outbox) = outbox {
+        info!(database = %outbox, "relaying an outbox");
+        straum_broker::outbox::start(Arc::clone(&server), outbox);
+    }
     info!("broker is ready");
 
     tokio::select! {

@@ -19,6 +19,7 @@ use straum_broker::net::principal_mapping::PrincipalMapping;
 use straum_broker::net::tls::TlsFilePaths;
 use straum_decode::SchemaRegistry;
 use straum_storage::cluster_storage::{StorageUrls, UrlError, is_memory_url};
+use straum_storage::postgres::config::PostgresConfig;
 
 use super::client_auth::ClientAuthSetting;
 use super::config_options::ConfigOptions;
@@ -26,8 +27,8 @@ use super::config_options::ConfigOptions;
 const ENVIRONMENT_PREFIX: &str = "STRAUM_SERVER_";
 
 /// The settings whose single value may contain commas, as a URL with several hosts does.
-const SETTINGS_WITH_COMMAS: [&str; 5] =
-    ["store", "journal", "log-level", "schema-registry", "ssl-principal-mapping-rules"];
+const SETTINGS_WITH_COMMAS: [&str; 6] =
+    ["store", "journal", "outbox", "log-level", "schema-registry", "ssl-principal-mapping-rules"];
 
 /// The default of `--linger` for object storage, which bills each request.
 const DEFAULT_LINGER_MS: u64 = 100;
@@ -179,6 +180,14 @@ pub struct Settings {
         help_heading = "Storage"
     )]
     pub(super) cache_gib: u64,
+
+    /// PostgreSQL URL of an application's outbox, whose rows are published exactly once.
+    ///
+    /// Create the outbox with `straum outbox install`. The URL has the format of --store, and the
+    /// schema defaults to `outbox`. In a cluster, give every broker the same URL: one broker relays,
+    /// and the others take over if it fails. While the database is down, the broker works as usual.
+    #[arg(long, value_name = "URL", help_heading = "Outbox")]
+    outbox: Option<String>,
 
     /// Address to listen on (Kafka's `listeners`). Can be repeated.
     ///
@@ -406,6 +415,11 @@ impl Settings {
             .as_ref()
             .map(|store| StorageUrls::parse(store, self.journal.as_deref()))
             .transpose()
+    }
+
+    /// Returns the settings of `--outbox`.
+    pub(super) fn outbox(&self) -> Result<Option<PostgresConfig>, UrlError> {
+        Ok(self.outbox.as_deref().map(PostgresConfig::parse_outbox).transpose()?)
     }
 
     pub(super) fn memory(&self) -> MemoryAllotments {
@@ -674,6 +688,7 @@ pub(super) fn validate(matches: &ArgMatches) -> Result<(), clap::Error> {
         return Err(usage_error("there are more --advertise than --listen addresses"));
     }
     settings.storage_urls().map_err(usage_error)?;
+    settings.outbox().map_err(|error| usage_error(format!("--outbox: {error}")))?;
     if settings.data_dir.to_string_lossy().contains("://") {
         return Err(usage_error("--data-dir takes a directory; pass a URL as --store"));
     }

@@ -291,6 +291,7 @@ fn documented_serve_commands_parse() {
                 continue;
             }
             let options = options.split(['&', '#', '>']).next().unwrap().split_whitespace();
+            let options = options.map(|option| option.trim_matches('\''));
             let arguments = ["straum", "serve"].into_iter().chain(options).map(OsString::from);
             if let Err(error) = Command::parse_with_environment(arguments, []) {
                 panic!("{}: {line}\n{error}", path.display());

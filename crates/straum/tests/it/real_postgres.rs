@@ -10,6 +10,7 @@ mod diagnosis;
 mod full_database;
 mod managed;
 mod outages;
+mod outbox;
 mod proxy;
 mod recovery;
 mod rules;

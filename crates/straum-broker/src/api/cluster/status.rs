@@ -49,21 +49,33 @@ pub(crate) async fn read_status(
     client: &Client,
 ) -> Result<BrokerStatus, BrokerError> {
     let asker = client.clone();
-    let members = server.broker.read_local(move |broker| {
-        (broker.count_brokers_without_listener(&asker), broker.failed_brokers())
+    let of_state = server.broker.read_local(move |broker| BrokerStatus {
+        brokers_without_listener: broker.count_brokers_without_listener(&asker),
+        failed_brokers: broker.failed_brokers(),
+        journal_id: Some(broker.journal_id()),
+        ..BrokerStatus::default()
     });
-    let (brokers_without_listener, failed_brokers) = members.await?;
+    let of_state = of_state.await?;
 
     let Some(image) = server.broker.fresh_image() else { return Ok(public_status(server)) };
-    if !image.acls().is_authorized(client.identity(), Operation::Describe, Resource::Cluster) {
+    let may_describe = |resource: Resource<'_>| {
+        image.acls().is_authorized(client.identity(), Operation::Describe, resource)
+    };
+    if !may_describe(Resource::Cluster) {
+        let BrokerStatus { brokers_without_listener, .. } = of_state;
         return Ok(BrokerStatus { brokers_without_listener, ..public_status(server) });
+    }
+
+    let mut outbox = server.outbox.borrow().clone();
+    if let Some(contents) = outbox.as_mut().and_then(|outbox| outbox.contents.as_mut()) {
+        contents.failures.retain(|group| may_describe(Resource::Topic(&group.topic)));
     }
     let health = server.broker.health();
     Ok(BrokerStatus {
         diagnosis: health.diagnosis(),
-        brokers_without_listener,
         version: Some(env!("CARGO_PKG_VERSION").into()),
         database: health.database_status(),
-        failed_brokers,
+        outbox,
+        ..of_state
     })
 }

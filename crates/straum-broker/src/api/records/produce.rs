@@ -100,6 +100,12 @@ const TOO_LARGE_FOR_BUDGET: StaticApiError = (
      100 MiB",
 );
 
+const MISTIMED_RECORD: StaticApiError = (
+    ResponseError::InvalidTimestamp,
+    "the timestamp differs from the broker's time by more than the topic's \
+     message.timestamp.before.max.ms or message.timestamp.after.max.ms allows",
+);
+
 const NO_TRANSACTIONAL_ID: StaticApiError = (
     ResponseError::TransactionalIdAuthorizationFailed,
     "a transactional record batch requires a transactional id",
@@ -693,6 +699,21 @@ impl<'a> Admission<'a> {
             log_start_offset: 0,
         })
     }
+}
+
+/// Validates and recompresses a batch that has come from an outbox, like the batch of a request.
+/// Returns its header and the bytes to append.
+pub(crate) fn validate_relayed_batch(
+    topic: &Topic,
+    bytes: &Bytes,
+    now_ms: u64,
+    decompressor: &Decompressor,
+) -> Result<(BatchHeader, Bytes), StaticApiError> {
+    let batch =
+        validate_batch(bytes, &topic.configs, FIRST_VERSION_WITH_ZSTD, now_ms, decompressor)?;
+    validate_against_configs(topic, &batch)?;
+    validate_timestamps(&topic.configs, &batch, now_ms).map_err(|_| MISTIMED_RECORD)?;
+    Ok((batch.header, batch.bytes))
 }
 
 /// Validates a batch, fixes its max timestamp, and recompresses it if `codec` differs from its own

@@ -1,10 +1,10 @@
 //! Broker processes, and a client that retries as Kafka's do.
 
 use std::collections::BTreeMap;
-use std::env;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
+use std::{env, fs};
 
 use bytes::Bytes;
 use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
@@ -142,6 +142,14 @@ impl Broker {
         let pid = self.process.child.id().to_string();
         let output = Command::new("ps").args(["-o", "rss=", "-p", &pid]).output().unwrap();
         String::from_utf8(output.stdout).unwrap().trim().parse::<u64>().unwrap() >> 10
+    }
+
+    /// Returns the highest resident size so far. This needs Linux.
+    pub(super) fn peak_resident_mib(&self) -> u64 {
+        let status =
+            fs::read_to_string(format!("/proc/{}/status", self.process.child.id())).unwrap();
+        let (_, rest) = status.split_once("VmHWM:").unwrap();
+        rest.split_whitespace().next().unwrap().parse::<u64>().unwrap() >> 10
     }
 
     /// Sends a request to the HTTP listener, with a console token.

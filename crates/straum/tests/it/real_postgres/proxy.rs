@@ -24,6 +24,8 @@ pub(super) enum Fault {
     HoldRequest,
     /// Delays only its Sync message.
     HoldSync,
+    /// Delays only its response, until [`Proxy::release`] or another fault.
+    HoldResponse,
     /// Closes the connection after the commit, once.
     LoseResponse,
     /// Closes the connection instead of relaying the statement.
@@ -161,6 +163,10 @@ async fn relay(client: TcpStream, state: watch::Sender<State>, edits: Edits) -> 
         state.send_modify(|state| state.ended += usize::from(fault.is_some()));
         if fault == Some(Fault::LoseResponse) {
             return Ok(());
+        }
+        if fault == Some(Fault::HoldResponse) {
+            let has_ended = |state: &State| !matches!(state.fault, Some((_, Fault::HoldResponse)));
+            state.subscribe().wait_for(has_ended).await.ok();
         }
         client.write_all(&response).await?;
         let is_open;

@@ -34,6 +34,7 @@ macro_rules! scenarios {
     (@run $scenario:expr) => { run($scenario) };
     (@run $scenario:expr, $message:expr) => { run_to_failure($message, $scenario) };
 }
+pub(super) use scenarios;
 
 scenarios! {
     terminated_commit_is_not_believed: lose_unconfirmed_commit(Interruption::Terminate, ALL_RULES);
@@ -108,19 +109,23 @@ fn liveness_window(edits: Edits) -> Duration {
 }
 
 /// Defaults with which a commit neither waits for the standby, nor reports a canceled wait.
-const UNSAFE_DEFAULTS: &str = "
+pub(super) const UNSAFE_DEFAULTS: &str = "
     ALTER ROLE straum SET synchronous_commit = local;
     ALTER ROLE straum SET client_min_messages = error";
 
 #[derive(Clone, Copy)]
-enum Interruption {
+pub(super) enum Interruption {
     Cancel,
     Terminate,
     Restart,
 }
 
 /// Interrupts the commits that wait for the standby, at least twice and for at least `window`.
-async fn interrupt_commits(primary: &mut Server, interruption: Interruption, window: Duration) {
+pub(super) async fn interrupt_commits(
+    primary: &mut Server,
+    interruption: Interruption,
+    window: Duration,
+) {
     let window = sleep(window);
     let mut count = 0;
     let interruptions = poll(async || {

@@ -101,15 +101,30 @@ impl Drop for Daemon {
     }
 }
 
-/// Runs statements, and returns the first value of the last row, or nothing.
+/// A connection, whose transaction can stay open between statements.
+pub(super) struct SqlSession(tokio_postgres::Client);
+
+impl SqlSession {
+    pub(super) async fn open(url: &str) -> Result<Self, tokio_postgres::Error> {
+        let (client, connection) = tokio_postgres::connect(url, NoTls).await?;
+        tokio::spawn(connection);
+        Ok(Self(client))
+    }
+
+    /// Runs statements, and returns the first value of the last row, or nothing.
+    pub(super) async fn run(&self, text: &str) -> Result<String, tokio_postgres::Error> {
+        let messages = self.0.simple_query(text).await?;
+        let value = messages.iter().rev().find_map(|message| match message {
+            SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
+            _ => None,
+        });
+        Ok(value.unwrap_or_default())
+    }
+}
+
+/// Like [`SqlSession::run`], on a new connection.
 pub(super) async fn try_sql(url: &str, text: &str) -> Result<String, tokio_postgres::Error> {
-    let (client, connection) = tokio_postgres::connect(url, NoTls).await?;
-    tokio::spawn(connection);
-    let value = client.simple_query(text).await?.iter().rev().find_map(|message| match message {
-        SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
-        _ => None,
-    });
-    Ok(value.unwrap_or_default())
+    SqlSession::open(url).await?.run(text).await
 }
 
 pub(crate) struct Server {
