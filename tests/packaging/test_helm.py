@@ -233,6 +233,20 @@ def test_changed_password_secret_needs_no_restart(engine):
     expect_password_rotation(postgres, pod, file)
 
 
+def test_outbox_is_relayed_with_its_own_password_and_ca(engine, tmp_path):
+    tls = create_certificate(tmp_path, "postgres")
+    postgres = engine.start_postgres("shop", "first", tls=tls)
+    outbox = {"url": "postgres://shop@postgres/shop?schema=events", "passwordSecret": "shop", "caSecret": "shop-ca"}
+    pods = install(engine, render({"outbox": outbox}), {"shop": {"password": "first"}, "shop-ca": tls})
+    wait_for_cluster(pods, CLIENT)
+    values = produce(CLIENT, "orders")
+    script = run(os.environ["STRAUM"], "outbox", "sql", "--schema=events")
+    script += "SELECT events.produce('orders', value => 'relayed');"
+    postgres.env["PGPASSWORD"] = "first"
+    postgres.execute("psql", "-v", "ON_ERROR_STOP=1", "postgres://shop@postgres/shop", input=script)
+    expect_records(CLIENT, "orders", values | {b"relayed"})
+
+
 def test_documented_sidecar_shares_its_token_with_the_broker(engine):
     page = (ROOT / "docs/operations/kubernetes.md").read_text()
     values = yaml.safe_load(re.search(r"# token\.yaml\n(.*?)```", page, re.DOTALL)[1])
@@ -333,6 +347,8 @@ def test_pod_settings_are_passed_through():
         ("postgres.url=db:5432", "must look like"),
         ("postgres.url=postgres://straum:secret@db/straum", "must not contain a password"),
         ("postgres.passwordSecret=database", "require postgres.url"),
+        ("outbox.url=postgres://relay:secret@db/shop", "name a secret in outbox.passwordSecret"),
+        ("outbox.caSecret=ca", "require outbox.url"),
         ("bucket.url=my-bucket", "must start with"),
         ("bucket.url=file:///data", "must start with"),
         ("bucket.credentialsSecret=s3", "requires bucket.url"),

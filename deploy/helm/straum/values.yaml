@@ -30,6 +30,13 @@ bucket:
   # role of their service account. Put AWS_REGION and AWS_ENDPOINT here or in `env`.
   credentialsSecret: ""
 
+# An application's database, whose outbox the brokers relay. See docs/getting-started/outbox.md.
+outbox:
+  url: "" # postgres://USER@HOST:PORT,HOST:PORT/DATABASE, without a password.
+  passwordSecret: "" # Mounted as a file, so brokers use a new password without a restart.
+  passwordKey: password
+  caSecret: "" # Has the key ca.crt. Turns on sslmode=verify-full. Defaults to postgres.caSecret.
+
 tls:
   # Has the keys tls.crt and tls.key. The certificate must be valid for NAME.NAMESPACE.svc and
   # *.NAME-brokers.NAMESPACE.svc, where NAME is the name of the StatefulSet.

@@ -41,6 +41,22 @@ users: {{ quote . }}
 {{- with .Values.postgres.caSecret }}
 postgres-ca: {{ quote . }}
 {{- end }}
+{{- with .Values.outbox.caSecret }}
+outbox-ca: {{ quote . }}
+{{- end }}
+{{- end }}
+
+{{/* The URL of the outbox. Its files are parameters, because variables would apply to both databases. */}}
+{{- define "straum.outboxUrl" -}}
+{{- $parameters := list }}
+{{- if .Values.outbox.passwordSecret }}
+{{- $parameters = append $parameters "password_file=/etc/straum/outbox-password/password" }}
+{{- end }}
+{{- if .Values.outbox.caSecret }}
+{{- $parameters = append $parameters "sslmode=verify-full&sslrootcert=/etc/straum/outbox-ca/ca.crt" }}
+{{- end }}
+{{- .Values.outbox.url }}
+{{- with $parameters }}{{ contains "?" $.Values.outbox.url | ternary "&" "?" }}{{ join "&" . }}{{ end }}
 {{- end }}
 
 {{/* The value of an option as text. Helm would print a large number as 6.048e+08. */}}

@@ -1,6 +1,7 @@
 {{- $name := include "straum.name" . }}
 {{- $protocol := include "straum.protocol" . }}
 {{- $store := .Values.bucket.url | default .Values.postgres.url }}
+{{- $databases := pick .Values "postgres" "outbox" }}
 {{- $secretVolumes := include "straum.secretVolumes" . | fromYaml -}}
 # Clustered brokers have no state, but clients need a stable hostname for each.
 apiVersion: apps/v1
@@ -56,6 +57,9 @@ spec:
             {{- end }}
             {{- if and .Values.bucket.url .Values.postgres.url }}
             - {{ print "--journal=" .Values.postgres.url | quote }}
+            {{- end }}
+            {{- if .Values.outbox.url }}
+            - {{ print "--outbox=" (include "straum.outboxUrl" .) | quote }}
             {{- end }}
             - --node-id=$(POD_INDEX)
             - --listen={{ $protocol }}://0.0.0.0:9092
@@ -150,10 +154,12 @@ spec:
               mountPath: /etc/straum/{{ $volume }}
               readOnly: true
             {{- end }}
-            {{- if .Values.postgres.passwordSecret }}
-            - name: postgres-password # With a subPath, the kubelet would not update the file.
-              mountPath: /etc/straum/postgres-password
+            {{- range $key, $database := $databases }}
+            {{- if $database.passwordSecret }}
+            - name: {{ $key }}-password # With a subPath, the kubelet would not update the file.
+              mountPath: /etc/straum/{{ $key }}-password
               readOnly: true
+            {{- end }}
             {{- end }}
             {{- with .Values.volumeMounts }}
             {{- toYaml . | nindent 12 }}
@@ -167,14 +173,16 @@ spec:
             secretName: {{ quote $secret }}
             defaultMode: 288 # 0440
         {{- end }}
-        {{- with .Values.postgres.passwordSecret }}
-        - name: postgres-password
+        {{- range $key, $database := $databases }}
+        {{- with $database.passwordSecret }}
+        - name: {{ $key }}-password
           secret:
             secretName: {{ quote . }}
             defaultMode: 292 # 0444, so that a pod without an fsGroup can read it.
             items: # The secret may also have the passwords of other roles.
-              - key: {{ quote $.Values.postgres.passwordKey }}
+              - key: {{ quote $database.passwordKey }}
                 path: password
+        {{- end }}
         {{- end }}
         {{- with .Values.volumes }}
         {{- toYaml . | nindent 8 }}

@@ -6,16 +6,16 @@
 {{- fail "replicas > 1 requires postgres.url or bucket.url: brokers form a cluster through shared storage" }}
 {{- end }}
 
-{{- if not (regexMatch "^(postgres(ql)?://|$)" .postgres.url) }}
-{{- fail "postgres.url must look like postgres://USER@HOST/DATABASE" }}
+{{- range $key, $database := pick . "postgres" "outbox" }}
+{{- if not (regexMatch "^(postgres(ql)?://|$)" $database.url) }}
+{{- fail (printf "%s.url must look like postgres://USER@HOST/DATABASE" $key) }}
 {{- end }}
-
-{{- if regexMatch "://[^/@]*:[^/@]*@|[?&]password=" .postgres.url }}
-{{- fail "postgres.url must not contain a password; name a secret in postgres.passwordSecret" }}
+{{- if regexMatch "://[^/@]*:[^/@]*@|[?&]password=" $database.url }}
+{{- fail (printf "%[1]s.url must not contain a password; name a secret in %[1]s.passwordSecret" $key) }}
 {{- end }}
-
-{{- if and (or .postgres.passwordSecret .postgres.caSecret) (not .postgres.url) }}
-{{- fail "postgres.passwordSecret and postgres.caSecret require postgres.url" }}
+{{- if and (or $database.passwordSecret $database.caSecret) (not $database.url) }}
+{{- fail (printf "%[1]s.passwordSecret and %[1]s.caSecret require %[1]s.url" $key) }}
+{{- end }}
 {{- end }}
 
 {{- if not (regexMatch "^((s3|gs|az)://|$)" .bucket.url) }}
@@ -44,7 +44,7 @@
 {{- fail "external.domain requires tls.secret, and auth.usersSecret or tls.clientCaSecret" }}
 {{- end }}
 
-{{- $managed := list "data-dir" "store" "journal" "listen" "advertise" "node-id" "monitor" }}
+{{- $managed := list "data-dir" "store" "journal" "outbox" "listen" "advertise" "node-id" "monitor" }}
 {{- $managed = concat $managed (list "tls-certificate" "tls-key" "tls-client-ca" "users" "super-user" "acls") }}
 {{- range $option, $_ := .config }}
 {{- if contains "." $option }}
