@@ -42,6 +42,11 @@ def test_a_failed_start_is_explained():
         Broker("--no-such-option")
 
 
+def test_an_unusable_outbox_is_explained():
+    with pytest.raises(StartError, match="(?s)outbox install failed.*127.0.0.1:1"):
+        Broker(outbox="postgres://app@127.0.0.1:1/shop")
+
+
 def test_the_broker_ends_with_a_killed_test_process():
     program = "import straum; it = straum.Broker(); print(it.bootstrap_servers); input()"
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}

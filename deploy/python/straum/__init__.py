@@ -29,10 +29,12 @@ class Broker:
 
     Args:
         options: Options of `straum serve`, such as "--num-partitions=3".
+        outbox: The URL of a test database, whose outbox the broker relays. The outbox is installed
+            if it is missing, and is taken from whichever cluster has relayed it before.
         timeout: How long to wait for the start, in seconds.
 
     Raises:
-        StartError: If the broker exits, or is not ready in time.
+        StartError: If the broker exits or is not ready in time, or the outbox cannot be used.
     """
 
     bootstrap_servers: str
@@ -41,9 +43,12 @@ class Broker:
     console_url: str
     """The URL of the web console, with a trailing slash."""
 
-    def __init__(self, *options: str, timeout: float = 30) -> None:
+    def __init__(self, *options: str, outbox: str | None = None, timeout: float = 30) -> None:
         command = [_find_binary(), "serve", "--store=memory:", "--listen=127.0.0.1:0"]
         command += ["--monitor=127.0.0.1:0", "--log-format=json", *options]
+        if outbox:
+            _run_admin_command("outbox", "install", outbox)
+            command.append(f"--outbox={outbox}")
         self._final_log = ""
         self._log_file = tempfile.TemporaryFile()
         # Sessions of their own keep both processes alive when Ctrl-C is pressed in a debugger.
@@ -64,10 +69,12 @@ class Broker:
         )
         try:
             events = self._wait_until_ready(timeout)
+            self.bootstrap_servers = events["listening for Kafka clients"]["address"]
+            if outbox:
+                _run_admin_command("outbox", "adopt", outbox, "-b", self.bootstrap_servers)
         except BaseException:
             self.stop()
             raise
-        self.bootstrap_servers = events["listening for Kafka clients"]["address"]
         self.console_url = events["serving the console and metrics"]["url"]
 
     @property
@@ -109,6 +116,14 @@ def _find_binary() -> str:
         if file.name == "straum" and os.path.isfile(file.locate()):
             return str(file.locate())
     raise StartError("the straum binary is missing; reinstall the wheel in a virtual environment")
+
+
+def _run_admin_command(*arguments: str) -> None:
+    # The developer's settings for the admin commands, such as a SASL user, are for another cluster.
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("STRAUM_")}
+    result = subprocess.run([_find_binary(), *arguments], env=environment, capture_output=True, text=True)
+    if result.returncode != 0:
+        raise StartError(f"straum {arguments[0]} {arguments[1]} failed:\n{result.stderr}")
 
 
 def _environment() -> dict[str, str]:
