@@ -1,5 +1,5 @@
 //! Relays the rows of an outbox in an application's PostgreSQL database to their topics, exactly
-//! once. `docs/internals/outbox.md` has the protocol and why it is safe.
+//! once. `internals/outbox.md` has the protocol and why it is safe.
 //!
 //! `relay` runs the protocol, `publication` turns rows into a write batch, and `register` is what
 //! the journal remembers. This file keeps the status current. No request waits for any of them.

@@ -27,7 +27,7 @@
 //! [`Engine::set_time`]. It uses no JSON, sockets, async runtime or randomness. Only [`system`]
 //! asks the operating system for the time and for random numbers.
 //!
-//! `docs/internals/glossary.md` defines the terms, and `examples/work_queue.rs` is a complete
+//! `internals/glossary.md` defines the terms, and `examples/work_queue.rs` is a complete
 //! application.
 
 pub mod admin;

@@ -33,7 +33,7 @@
 //! | report an outcome | the commit group with its command was applied |
 //! | forward, wait, read again, pause | a guess at what the peers are doing |
 //!
-//! `docs/internals/journal-protocol.md` has the safety argument.
+//! `internals/journal-protocol.md` has the safety argument.
 
 mod applied;
 mod commit_group_pool;

@@ -1,7 +1,7 @@
 //! PostgreSQL as the store of journal entries, and optionally of objects.
 //!
 //! PostgreSQL is linearizable across a failover only if it is used with care.
-//! `docs/internals/postgresql.md` numbers the safety rules, and the code refers to them.
+//! `internals/postgresql.md` numbers the safety rules, and the code refers to them.
 //!
 //! - Statements: [`config`] parses the URL, [`hosts`] finds the primary, and [`connection`] runs
 //!   statements there. `watchdog` decides when to stop waiting for one. [`error`] classifies failures.

@@ -23,7 +23,7 @@ fn no_anomalies_under_random_faults() {
 }
 
 /// For each store bug, the minimum number of the first 24 seeds that must detect it.
-/// `docs/internals/journal-protocol.md` has the current numbers.
+/// `internals/journal-protocol.md` has the current numbers.
 const MIN_DETECTIONS: &[(StoreBug, u64)] = &[
     (StoreBug::ReportsExistingAsCreated, 12),
     (StoreBug::Overwrites, 12),

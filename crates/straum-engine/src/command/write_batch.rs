@@ -355,7 +355,7 @@ mod tests {
         assert_eq!(DecodedWriteBatch::decode_all(&bytes).collect::<Vec<_>>(), expected);
     }
 
-    /// Checks the example in `docs/internals/formats.md`.
+    /// Checks the example in `internals/formats.md`.
     #[test]
     fn encoding_matches_documentation() {
         let mut write_batch = WriteBatch::from(SET);

@@ -1,6 +1,6 @@
 //! Crash recovery. No file is modified until the whole journal is known to be usable.
 //!
-//! The table in `docs/internals/formats.md`, "Recovery", lists the action for each kind of file.
+//! The table in `internals/formats.md`, "Recovery", lists the action for each kind of file.
 //! Deletions and overwrites happen only if no file causes recovery to fail.
 //!
 //! Readable bytes are not necessarily durable: they may exist only in the page cache, because the

@@ -1,4 +1,4 @@
-//! The encoding of WAL segments. See `docs/internals/formats.md`.
+//! The encoding of WAL segments. See `internals/formats.md`.
 //!
 //! All numbers are little-endian.
 //!

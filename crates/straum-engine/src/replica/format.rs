@@ -14,7 +14,7 @@
 //!
 //! Numbers other than the instance are varints. The CRC covers the identity, the version, the kind
 //! and the index (8 bytes each), and the body. The index is an entry's position, a run's number, or
-//! 0 for a message. `docs/internals/formats.md` has diagrams.
+//! 0 for a message. `internals/formats.md` has diagrams.
 
 use std::collections::BTreeSet;
 use std::fmt;

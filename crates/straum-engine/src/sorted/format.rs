@@ -1,4 +1,4 @@
-//! The encoding of sorted segments. See `docs/internals/formats.md`.
+//! The encoding of sorted segments. See `internals/formats.md`.
 //!
 //! ```text
 //! sorted segment = header  group*  state block*  index entry*  trailer

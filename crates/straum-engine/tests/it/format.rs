@@ -1,5 +1,5 @@
 //! Pins the on-disk formats: the fixtures remain readable, the same commands produce the same
-//! bytes, and a decoder written from `docs/internals/formats.md` alone agrees with the engine. That
+//! bytes, and a decoder written from `internals/formats.md` alone agrees with the engine. That
 //! decoder uses none of the engine's parsing code.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -440,7 +440,7 @@ fn share_partition_is_recovered_before_and_after_sorting() {
 #[test]
 fn documented_examples_match_fixtures() {
     let page = fs::read_to_string(
-        PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../docs/internals/formats.md"),
+        PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../internals/formats.md"),
     )
     .unwrap();
     for name in [WAL, SORTED] {

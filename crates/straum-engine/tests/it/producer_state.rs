@@ -46,7 +46,7 @@ fn read_all_files(files: &SimulatedFileSystem) -> Vec<(String, Vec<u8>)> {
     names.into_iter().map(read).collect()
 }
 
-/// Returns the base of the newest sorted segment, decoded per `docs/internals/formats.md`.
+/// Returns the base of the newest sorted segment, decoded per `internals/formats.md`.
 fn newest_segment_base(files: &SimulatedFileSystem) -> Option<u64> {
     let (_, newest) =
         read_all_files(files).into_iter().rfind(|(name, _)| name.ends_with("sorted"))?;

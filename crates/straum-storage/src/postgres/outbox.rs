@@ -1,5 +1,5 @@
 //! The client of an outbox: the schema `outbox.sql` in an application's database. It publishes
-//! nothing and never retries. `docs/internals/outbox.md` has the protocol that the broker runs on it.
+//! nothing and never retries. `internals/outbox.md` has the protocol that the broker runs on it.
 
 use std::fmt;
 use std::sync::Arc;

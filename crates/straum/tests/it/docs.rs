@@ -48,10 +48,12 @@ fn read_markdown_pages() -> BTreeMap<PathBuf, String> {
         "CHANGELOG",
         "CONTRIBUTING",
         "SECURITY",
+        "bench/README",
         "deploy/README",
         "tests/README",
     ];
     let mut paths = find_files(&repository_root().join("docs"), "md");
+    paths.extend(find_files(&repository_root().join("internals"), "md"));
     paths.extend(others.map(|name| repository_root().join(format!("{name}.md"))));
     paths.into_iter().map(|path| (path.clone(), fs::read_to_string(path).unwrap())).collect()
 }
@@ -271,7 +273,8 @@ fn source_code_mentions_only_existing_pages() {
         for word in
             text.split(|character: char| character.is_whitespace() || "`\"(),".contains(character))
         {
-            if let Some((page, _)) = word.split_once(".md").filter(|_| word.starts_with("docs/")) {
+            let is_page = word.starts_with("docs/") || word.starts_with("internals/");
+            if let Some((page, _)) = word.split_once(".md").filter(|_| is_page) {
                 let exists = repository_root().join(page).with_extension("md").exists();
                 assert!(exists, "{}: {word}", path.display());
             }

@@ -219,7 +219,7 @@ async fn every_kind_of_register_is_in_the_current_fixture_and_in_the_specificati
     let constants = source.lines().filter(|line| line.starts_with("pub const "));
     let names: Vec<_> = constants.map(|line| line.split('"').nth(1).unwrap()).collect();
     assert!(names.contains(&CONTINUATION_PREFIX));
-    let specification = include_str!("../../../../docs/internals/formats.md");
+    let specification = include_str!("../../../../internals/formats.md");
     for name in names {
         assert!(specification.contains(&format!("`{name}")), "formats.md lacks {name}");
         let has_prefix =

@@ -5,7 +5,7 @@ use maelstrom_kafka::Node;
 use straum_check::cluster::simulated;
 use straum_check::time::Nanos;
 
-/// A guarantee that the store violates. One rule in `docs/internals/journal-protocol.md` depends on
+/// A guarantee that the store violates. One rule in `internals/journal-protocol.md` depends on
 /// each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StoreBug {

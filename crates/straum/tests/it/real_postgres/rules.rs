@@ -1,4 +1,4 @@
-//! The safety rules of `docs/internals/postgresql.md`. Each scenario passes with the broker as it
+//! The safety rules of `internals/postgresql.md`. Each scenario passes with the broker as it
 //! is, and must fail when a proxy edits one rule out of the broker's SQL.
 
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! A model of a PostgreSQL primary and its synchronous standby that misbehaves as the real ones do,
-//! and a journal store on it whose safety rules (`docs/internals/postgresql.md`) can be switched
+//! and a journal store on it whose safety rules (`internals/postgresql.md`) can be switched
 //! off. `tests/it/real_postgres` checks the real store against the real server.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! The faults that `docs/internals/outbox.md` lists. Where a proxy can edit a safeguard out of the
+//! The faults that `internals/outbox.md` lists. Where a proxy can edit a safeguard out of the
 //! SQL, the scenario must fail without it.
 
 use std::process::Command;
