@@ -210,8 +210,13 @@ impl<F: FileSystem> DiskStorage<F> {
             failure: None,
             warnings,
         };
-        let created = storage.wal.active_segment().is_none() && end.position == 0;
+        let created = storage.is_new();
         Ok(OpenedJournal { storage, state, torn_tail, created })
+    }
+
+    /// Returns whether the journal has no segment yet.
+    fn is_new(&self) -> bool {
+        self.wal.active_segment().is_none() && self.wal.end().position == 0
     }
 
     pub(crate) fn has_open_commit_group(&self) -> bool {

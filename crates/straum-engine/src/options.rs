@@ -54,7 +54,8 @@ impl Options {
 
     /// Sets the segment size, from 256 bytes to 1 GiB. Defaults to 32 MiB. The payloads of up to
     /// two segments are held in memory. A segment exceeds this size if a single write requires it,
-    /// or if the metadata of all logs would outweigh the payloads.
+    /// or if the metadata of all logs would outweigh the payloads. A new journal's first segment has
+    /// at most 1 MiB, so that a few records take little disk space.
     pub fn segment_bytes(self, segment_bytes: u32) -> Self {
         Self { segment_bytes, ..self }
     }

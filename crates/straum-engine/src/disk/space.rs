@@ -13,6 +13,9 @@
 //! resume only once it has been restored. Each cycle writes snapshots, so the reserve grows with
 //! the state. If the reserve cannot grow, only deletions are accepted. If even the reserve does not
 //! suffice for a deletion, segments are rewritten just to drop their snapshots.
+//!
+//! A new journal starts with a *starter segment*, so that a few records take little space. Until
+//! that segment is full, deleting data could free next to nothing, so there is no reserve.
 
 use std::io;
 
@@ -42,6 +45,9 @@ const SMALL_SEGMENT_HEADROOM_DIVISOR: u64 = 8;
 
 /// The size of the payloads that a sort copies, divided by this value, covers their framing.
 const FRAMING_DIVISOR: u64 = 8;
+
+/// The size of a journal's first segment, unless regular segments are smaller still.
+const STARTER_SEGMENT_BYTES: u32 = 1 << 20;
 
 /// Enough for the segment header and one short entry.
 const MIN_SMALL_SEGMENT_BYTES: u32 = 128;
@@ -181,7 +187,12 @@ impl DiskSettings {
     }
 
     fn is_small(&self, segment: &ActiveSegment) -> bool {
-        segment.header.size_bytes < self.segment_bytes
+        segment.header.size_bytes < self.segment_bytes && !self.is_starter(segment)
+    }
+
+    fn is_starter(&self, segment: &ActiveSegment) -> bool {
+        segment.header.first_position == 0
+            && (STARTER_SEGMENT_BYTES..self.segment_bytes).contains(&segment.header.size_bytes)
     }
 }
 
@@ -245,7 +256,11 @@ impl<F: FileSystem> DiskStorage<F> {
     }
 
     fn roll_regular_segment(&mut self, state: &mut State, min_bytes: u32) -> Result<(), Rejection> {
-        let regular_bytes = self.next_segment_bytes(state);
+        let regular_bytes = if self.is_new() {
+            self.settings.segment_bytes.min(STARTER_SEGMENT_BYTES)
+        } else {
+            self.next_segment_bytes(state)
+        };
         let size_bytes = regular_bytes.max(min_bytes);
         let had_reserve = self.space.has_reserve();
         let result = self.finish_sort(state).and_then(|()| {
@@ -336,7 +351,9 @@ impl<F: FileSystem> DiskStorage<F> {
     /// Leaves the full state if space has been freed, or else unpins garbage. Restores the reserve
     /// once no other maintenance needs its space.
     pub(super) fn manage_space(&mut self, state: &mut State) -> Result<(), Rejection> {
-        if self.wal.active_segment().is_none() || self.sort_job.is_some() && !self.is_sort_stalled {
+        let Some(active) = self.wal.active_segment() else { return Ok(()) };
+        let needs_no_reserve = self.settings.is_starter(active) && self.full_reason().is_none();
+        if needs_no_reserve || self.sort_job.is_some() && !self.is_sort_stalled {
             return Ok(());
         }
         if self.full_reason().is_some() {

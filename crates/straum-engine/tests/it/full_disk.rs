@@ -1,6 +1,6 @@
 //! A full disk can always be emptied, whatever filled it and whatever was written since.
 
-use crate::common::{SimulatedEngine, now, open, options, read_from};
+use crate::common::{RESERVE_FILE, SimulatedEngine, now, open, options, read_from};
 use straum_engine::files::simulated::SimulatedFileSystem;
 use straum_engine::files::{Directory, File, FileSystem};
 use straum_engine::{
@@ -317,4 +317,60 @@ fn reserve_covers_the_larger_segments_of_an_earlier_run() {
     let mut disk = FullDisk { files, engine, logs };
     disk.write(&Command::DeleteLog { log: "log-0" }.into());
     disk.assert_recovers();
+}
+
+/// A segment size at which a new journal starts with a smaller segment.
+const LARGE_SEGMENT_BYTES: u32 = 2 << 20;
+
+fn used_bytes(files: &SimulatedFileSystem) -> u64 {
+    let names = files.list_files().unwrap();
+    names.iter().map(|name| files.open(name).unwrap().size_bytes().unwrap()).sum()
+}
+
+#[test]
+fn new_journal_takes_one_mebibyte_until_it_has_filled_it() {
+    let files = SimulatedFileSystem::new(1);
+    // With so little free space, a restart takes any other undersized segment for a full disk.
+    files.set_capacity(10 * u64::from(LARGE_SEGMENT_BYTES));
+    let append_600_kb = || {
+        let mut engine = open(&files, options(LARGE_SEGMENT_BYTES));
+        assert_eq!(engine.disk_full_reason(), None);
+        (0..6).for_each(|_| _ = engine.append("log", &vec![7; 100_000]).unwrap());
+        engine.sync(now(2_000)).unwrap();
+        files.crash();
+    };
+
+    append_600_kb();
+    assert_eq!(used_bytes(&files), 1 << 20);
+
+    append_600_kb();
+    let reserve_bytes = files.open(RESERVE_FILE).unwrap().size_bytes().unwrap();
+    assert!(reserve_bytes >= 2 * u64::from(LARGE_SEGMENT_BYTES));
+    let engine = open(&files, options(LARGE_SEGMENT_BYTES));
+    assert_eq!(read_from(&engine, "log", 0, u64::MAX).unwrap().len(), 12);
+}
+
+#[test]
+fn new_journal_on_a_disk_that_another_program_fills_restarts_and_recovers() {
+    let files = SimulatedFileSystem::new(1);
+    let mut engine = open(&files, options(LARGE_SEGMENT_BYTES));
+    engine.append("log", b"first").unwrap();
+    engine.sync(now(2_000)).unwrap();
+    files.set_capacity(used_bytes(&files));
+    let mut appended = 1;
+    while engine.append("log", &vec![7; 100_000]).is_ok() {
+        appended += 1;
+    }
+    engine.sync(now(2_000)).unwrap();
+    assert!(engine.disk_full_reason().is_some());
+    files.crash();
+
+    let mut engine = open(&files, options(LARGE_SEGMENT_BYTES));
+    engine.apply(&Command::Truncate { log: "log", before: 1 }).unwrap();
+    files.set_capacity(u64::MAX);
+    engine.sync(now(2_000)).unwrap();
+
+    engine.append("log", &vec![7; 100_000]).unwrap();
+    engine.sync(now(2_000)).unwrap();
+    assert_eq!(read_from(&engine, "log", 1, u64::MAX).unwrap().len(), appended);
 }
