@@ -13,11 +13,13 @@ use std::time::Duration;
 
 use straum_protocol::status::{OutboxContents, OutboxStatus};
 use straum_storage::postgres::outbox::{Outbox, OutboxError};
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use crate::api::server::ServerState;
+use crate::background::supervise;
 
 /// The minimum pause between two counts of the rows.
 const COUNT_PAUSE: Duration = Duration::from_secs(5);
@@ -34,17 +36,20 @@ const PROMOTION_PAUSE: Duration = Duration::from_secs(15);
 pub fn start(server: Arc<ServerState>, outbox: Outbox) {
     let status = OutboxStatus { database: outbox.to_string(), ..OutboxStatus::default() };
     server.outbox.send_replace(Some(status));
-    tokio::spawn(async move {
-        let relay_problem = watch::Sender::new(None);
-        let count = watch::Sender::new(None);
-        tokio::select! {
-            () = relay::run(&server, &outbox, &relay_problem) => {}
-            () = count_rows(&outbox, &count) => {}
-            () = follow_promotions(&outbox) => {}
-            () = report(&server, relay_problem.subscribe(), count.subscribe()) => {}
-            () = server.wait_for_shutdown() => {}
-        }
-    });
+    let outbox = Arc::new(outbox);
+    supervise(&Handle::current(), "outbox", server, move |server| run(server, Arc::clone(&outbox)));
+}
+
+async fn run(server: Arc<ServerState>, outbox: Arc<Outbox>) {
+    let relay_problem = watch::Sender::new(None);
+    let count = watch::Sender::new(None);
+    tokio::select! {
+        () = relay::run(&server, &outbox, &relay_problem) => {}
+        () = count_rows(&outbox, &count) => {}
+        () = follow_promotions(&outbox) => {}
+        () = report(&server, relay_problem.subscribe(), count.subscribe()) => {}
+        () = server.wait_for_shutdown() => {}
+    }
 }
 
 /// The result of the last count of an outbox's rows, once there is one.
