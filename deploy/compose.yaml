@@ -1,5 +1,5 @@
-# Three brokers on PostgreSQL, for development. Build and load the image first, as described in
-# docs/getting-started/install.md. Then run:
+# Three brokers on PostgreSQL, for development. In the root of the repository, run:
+#   docker build --tag straum:0.3.0 .
 #   docker compose --file deploy/compose.yaml up --wait
 #
 # Clients on the host:     localhost:9092,localhost:9093,localhost:9094
@@ -11,7 +11,7 @@
 name: straum
 
 x-broker: &broker
-  image: ${STRAUM_IMAGE:-straum:0.2.0}
+  image: ${STRAUM_IMAGE:-straum:0.3.0}
   restart: unless-stopped
   stop_grace_period: 15s
   depends_on:

@@ -6,21 +6,25 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kafka_protocol::messages::create_acls_request::AclCreation;
+use kafka_protocol::messages::share_acknowledge_request::{
+    AcknowledgePartition, AcknowledgeTopic, AcknowledgementBatch,
+};
 use kafka_protocol::messages::{
     CreateAclsRequest, DeleteAclsRequest, DescribeAclsRequest, DescribeClientQuotasRequest,
-    DescribeTransactionsRequest, HeartbeatRequest, TransactionalId,
+    DescribeTransactionsRequest, HeartbeatRequest, ShareAcknowledgeRequest, TransactionalId,
 };
 use straum_broker::api::server::ServerState;
 use straum_broker::metadata::topics::ReplicaPlacement;
 use straum_protocol::scram::ScramMechanism;
+use straum_protocol::status::{DELAYED_RECORDS_TAG, DelayedRecords};
 
 use super::NODE_ID;
 use crate::authentication::{ALICE, ScramClient, create_alice};
 use crate::common::{
     ADMIN, AcquiredRange, Client, CommittedOffset, ConfigResource, DecodedRecord, NON_IDEMPOTENT,
     ProducerFields, ProducerIdAndEpoch, ShareOffset, TxnProducer, batch,
-    consumer_heartbeat_request, consumer_join_request, group_id, keyed_record,
-    offset_commit_request, reassign_request, str_bytes, txn_offset_commit_request,
+    consumer_heartbeat_request, consumer_join_request, describe_share_offsets_request, group_id,
+    keyed_record, offset_commit_request, reassign_request, str_bytes, txn_offset_commit_request,
 };
 use crate::compaction::{COMPACTED, new_compactor};
 
@@ -47,6 +51,7 @@ pub(super) async fn write(server: &Arc<ServerState>) -> Client {
     write_transactions(&mut client).await;
     write_classic_group(&mut client).await;
     write_consumer_group(&mut client).await;
+    write_delayed_record(&mut client).await;
     assert_eq!(
         client.join_and_acquire("g", "a").await,
         [AcquiredRange { first_offset: 0, delivery_count: 1 }]
@@ -78,6 +83,9 @@ pub(super) async fn check(server: &Arc<ServerState>) {
     check_classic_group(client).await;
     check_consumer_group(client).await;
     check_share_group(client).await;
+    if server.broker.image().cluster_version().level >= 2 {
+        check_delayed_record(client).await;
+    }
 }
 
 /// Returns bindings that use every resource type, pattern type, operation and permission, as
@@ -306,4 +314,33 @@ async fn check_share_group(client: &mut Client) {
         client.describe_share_offsets("g", Some(&[0])).await,
         [ShareOffset { start: 0, lag: 2 }]
     );
+}
+
+/// Makes the share group `retries` release a record, which then waits for its backoff.
+async fn write_delayed_record(client: &mut Client) {
+    const RELEASE: i8 = 2;
+    let group = ConfigResource::Group("retries");
+    client.set_config(group, "share.auto.offset.reset", "earliest").await;
+    client.set_config(group, "share.retry.backoff.ms", "3600000").await;
+    client.join_and_acquire("retries", "a").await;
+    let member = client.describe_share_group("retries").await.members.remove(0);
+
+    let release = AcknowledgementBatch::default().with_acknowledge_types(vec![RELEASE]);
+    let partition = AcknowledgePartition::default().with_acknowledgement_batches(vec![release]);
+    let topic = AcknowledgeTopic::default()
+        .with_topic_id(member.assignment.topic_partitions[0].topic_id)
+        .with_partitions(vec![partition]);
+    let request = ShareAcknowledgeRequest::default()
+        .with_group_id(Some(group_id("retries")))
+        .with_member_id(Some(str_bytes("a")))
+        .with_share_session_epoch(1)
+        .with_topics(vec![topic]);
+    assert_eq!(client.call(&request, 1).await.responses[0].partitions[0].error_code, 0);
+}
+
+async fn check_delayed_record(client: &mut Client) {
+    let response = client.call(&describe_share_offsets_request("retries", Some(&[0])), 1).await;
+    let fields = &response.groups[0].topics[0].partitions[0].unknown_tagged_fields;
+    let delayed: DelayedRecords = serde_json::from_slice(&fields[&DELAYED_RECORDS_TAG]).unwrap();
+    assert_eq!(delayed.count, 1);
 }
