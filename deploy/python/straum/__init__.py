@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.metadata
 import json
 import os
+import shutil
 import subprocess
 import tempfile
 import time
@@ -34,7 +35,8 @@ class Broker:
         timeout: How long to wait for the start, in seconds.
 
     Raises:
-        StartError: If the broker exits or is not ready in time, or the outbox cannot be used.
+        StartError: If there is no `straum` binary, the broker exits or is not ready in time, or the
+            outbox cannot be used.
     """
 
     bootstrap_servers: str
@@ -111,11 +113,21 @@ class Broker:
 
 
 def _find_binary() -> str:
-    """Returns this package's binary, which is not on PATH unless its environment is activated."""
-    for file in importlib.metadata.files("straum") or []:
-        if file.name == "straum" and os.path.isfile(file.locate()):
-            return str(file.locate())
-    raise StartError("the straum binary is missing; reinstall the wheel in a virtual environment")
+    """Returns the binary of the wheel `straum` if that wheel is installed, or else the binary on PATH."""
+    binary = _find_bundled_binary() or shutil.which("straum")
+    if not binary:
+        raise StartError("there is no `straum` on PATH; run `cargo install --locked --path crates/straum`")
+    return binary
+
+
+def _find_bundled_binary() -> str | None:
+    """Returns the wheel's binary, which is not on PATH unless its environment is activated."""
+    try:
+        files = importlib.metadata.files("straum") or []
+    except importlib.metadata.PackageNotFoundError:
+        return None
+    paths = (str(file.locate()) for file in files if file.name == "straum")
+    return next(filter(os.path.isfile, paths), None)
 
 
 def _run_admin_command(*arguments: str) -> None:
