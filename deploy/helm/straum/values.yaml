@@ -3,7 +3,7 @@
 # Secrets are referenced by name; the chart creates none. See docs/operations/kubernetes.md.
 
 image:
-  # No image is published. Build one with deploy/release, and push it to your registry.
+  # No image is published. Build one from the Dockerfile, and push it to your registry.
   repository: straum
   tag: "" # Defaults to the chart's appVersion.
   pullPolicy: IfNotPresent

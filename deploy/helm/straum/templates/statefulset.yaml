@@ -1,6 +1,7 @@
 {{- $name := include "straum.name" . }}
 {{- $protocol := include "straum.protocol" . }}
 {{- $store := .Values.bucket.url | default .Values.postgres.url }}
+{{- $hasPeers := gt (int .Values.replicas) 1 }}
 {{- $databases := pick .Values "postgres" "outbox" }}
 {{- $secretVolumes := include "straum.secretVolumes" . | fromYaml -}}
 # Clustered brokers have no state, but clients need a stable hostname for each.
@@ -29,7 +30,7 @@ spec:
       # A service named straum-server would add variables that the broker rejects as unknown options.
       enableServiceLinks: false
       securityContext: {{- toYaml .Values.podSecurityContext | nindent 8 }}
-      {{- range $key := list "initContainers" "imagePullSecrets" "priorityClassName" "nodeSelector" "tolerations" "affinity" "topologySpreadConstraints" }}
+      {{- range $key := list "imagePullSecrets" "priorityClassName" "nodeSelector" "tolerations" "affinity" "topologySpreadConstraints" }}
       {{- with get $.Values $key }}
       {{- dict $key . | toYaml | nindent 6 }}
       {{- end }}
@@ -44,10 +45,22 @@ spec:
             matchLabels: {{- include "straum.selectorLabels" $ | nindent 14 }}
         {{- end }}
       {{- end }}
+      {{- if or $hasPeers .Values.initContainers }}
+      initContainers:
+        {{- if $hasPeers }}
+        # A new pod has a new IP address, but Kubernetes' DNS caches the previous answer for 30 seconds.
+        # A broker leads partitions as soon as it starts, so it waits until clients can find it.
+        - name: await-dns
+          {{- include "straum.container" . | nindent 10 }}
+          command: [sh, -c, "trap exit TERM; sleep 35 & wait"]
+        {{- end }}
+        {{- with .Values.initContainers }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      {{- end }}
       containers:
         - name: broker
-          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- include "straum.container" . | nindent 10 }}
           command: [straum, serve]
           args:
             {{- if $store }}
@@ -135,12 +148,6 @@ spec:
             {{- toYaml . | nindent 12 }}
             {{- end }}
           {{- end }}
-          resources: {{- toYaml .Values.resources | nindent 12 }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: [ALL]
           terminationMessagePolicy: FallbackToLogsOnError
           volumeMounts:
             - name: scratch
