@@ -46,6 +46,11 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+          fetch-depth: 0 # The tests of upgrades build the last release from its commit.
+      - uses: mamba-org/setup-micromamba@v2 # For Kubernetes, Helm and Compose.
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
       # Debian 12's Go and Node.js are too old for some clients.
       - uses: actions/setup-go@v5
         with:

@@ -101,6 +101,16 @@ venv() {
   "$build/$1/bin/pip" install --quiet --disable-pip-version-check "${@:2}"
 }
 
+# Installs programs from conda-forge into target/clients/NAME/bin.
+# Usage: conda_forge NAME PACKAGE=VERSION ...
+conda_forge() {
+  [ "$(cat "$build/$1/installed" 2> /dev/null)" != "$*" ] || return 0
+  command -v micromamba > /dev/null || { echo "micromamba was not found; see mamba.readthedocs.io" && exit 2; }
+  rm -rf "${build:?}/$1"
+  micromamba create --yes --quiet --prefix "$build/$1" --override-channels --channel conda-forge "${@:2}"
+  echo "$*" > "$build/$1/installed"
+}
+
 # Unpacks Debian packages into target/clients/NAME instead of installing them, because some conflict
 # with each other: debian NAME PACKAGE ...
 debian() {

@@ -124,7 +124,7 @@ class Container:
 
 class Engine:
     def __init__(self, directory):
-        assert os.getpid() == 1, "use tests/packaging/run, which isolates mounts and networks"
+        assert os.getpid() == 1, "use tests/packaging/helm, which isolates mounts and networks"
         self.directory, self.containers, self.processes = directory, [], []
         binaries = directory / "bin"
         binaries.mkdir()

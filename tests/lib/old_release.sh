@@ -1,0 +1,17 @@
+# The last release, for the tests of upgrades. Source this file after common.sh; do not execute it.
+
+old_version=0.2.0
+old_commit=399fb14d
+old_source=$build/old-release
+old=${OLD_STRAUM:-$old_source/target/release/straum}
+
+# Extracts the last release into $old_source, and builds $old unless it exists.
+prepare_old_release() {
+  if [ ! -e "$old_source/Cargo.toml" ]; then
+    mkdir -p "$old_source"
+    git -C "$root" archive "$old_commit" | tar -x -C "$old_source"
+  fi
+  [ -x "$old" ] ||
+    CARGO_PROFILE_RELEASE_OPT_LEVEL=1 cargo build --release --manifest-path "$old_source/Cargo.toml" -p straum
+  expect "the last release" "straum $old_version" "$("$old" --version)"
+}
