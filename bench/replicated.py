@@ -1,4 +1,4 @@
-"""Benchmarks replicated clusters of three brokers, one at a time, and checks Straum's aims.
+"""Benchmarks replicated clusters of three brokers, one at a time.
 
   kafka            Apache Kafka with three replicas and min.insync.replicas=2, without fsync
   kafka-synced     the same JVMs with log.flush.interval.messages=1
@@ -51,7 +51,7 @@ def parse_arguments():
     add("--warm-up", type=int, default=150, metavar="SECONDS", help="duration of Kafka's warm-up (default: 150)")
     add("--servers", type=lambda names: names.split(","), default=SERVERS, metavar="NAME,...", help="(default: all)")
     add("--loopback-only", action="store_true", help="skip the 1 ms network, which needs a network namespace")
-    add("--update-docs", action="store_true", help="write the tables to docs/benchmarks.md")
+    add("--update-docs", action="store_true", help="write the tables to docs/benchmarks.md and bench/RESULTS.md")
     add("--results", nargs="+", metavar="FILE", help="report on saved results; the first file with a server counts")
     options = parser.parse_args()
     if unknown := set(options.servers) - set(SERVERS):

@@ -1,16 +1,19 @@
-"""Renders the results of bench/compare as tables and charts, for the terminal and docs/benchmarks.md."""
+"""Renders the results of bench/compare as tables and charts, for the terminal and the documentation."""
 
 import json
 import math
 import statistics
+import textwrap
+from typing import NamedTuple
 
 from results import format_number, markdown_table, metric_rows, ratios
 from servers import COMMANDS, ROOT
 from targets import targets_section
 from workloads import WORKLOADS
 
-PAGE = ROOT / "docs/benchmarks.md"
-BEGIN, END = "<!-- bench/compare begins -->\n", "<!-- bench/compare ends -->\n"
+# The user's book has one table from each benchmark, and the page of results has all tables.
+BOOK_PAGE = ROOT / "docs/benchmarks.md"
+RESULTS_PAGE = ROOT / "bench/RESULTS.md"
 
 # For each metric: its label, the factor that converts it to the label's unit, and whether higher is better.
 METRICS = {
@@ -35,6 +38,37 @@ CHARTS = (
     ("records_per_s", "compare-rate.svg", "Produce throughput relative to Kafka (higher is better)"),
     ("cpu_s_per_million", "compare-cpu.svg", "Broker CPU per record relative to Kafka (lower is better)"),
 )
+
+
+class Row(NamedTuple):
+    """A row of a table in the book."""
+
+    label: str
+    workload: str
+    case: str
+    metric: str
+    scale: float = 1
+
+
+PRODUCE_CASE = "1024 B, 12 partitions, 8 producers"
+BOOK_ROWS = (
+    Row("One producer, one partition (records/s)", "produce", "1024 B, 1 partition, 1 producer", "records_per_s"),
+    Row("8 producers, 12 partitions (records/s)", "produce", PRODUCE_CASE, "records_per_s"),
+    Row("The same with 100 B records (records/s)", "produce", "100 B, 12 partitions, 8 producers", "records_per_s"),
+    Row("Java producer (records/s)", "clients", "Java producer, 1024 B, 12 partitions", "records_per_s"),
+    Row("librdkafka producer (records/s)", "clients", "librdkafka producer, 1024 B, 12 partitions", "records_per_s"),
+    Row("franz-go producer (records/s)", "clients", "franz-go producer, 1024 B, 12 partitions", "records_per_s"),
+    Row("One record at a time (records/s)", "sync-produce", "1 in flight, 1 client", "records_per_s"),
+    Row("Transactions of ten records (per second)", "transactions", "10 records per transaction, 1 producer", "transactions_per_s"),
+    Row("Producer to consumer, median (ms)", "latency", "1,000 records/s", "p50_us", 1e-3),
+    Row("Producer to consumer, p99 (ms)", "latency", "1,000 records/s", "p99_us", 1e-3),
+    Row("Reading from disk (MB/s)", "storage", "Disk read", "mb_per_s"),
+    Row("Reading from the page cache (MB/s)", "storage", "Page cache read", "mb_per_s"),
+    Row("CPU time with 8 producers (µs/record)", "produce", PRODUCE_CASE, "cpu_s_per_million"),
+    Row("Memory with 8 producers (MB)", "produce", PRODUCE_CASE, "peak_mb"),
+    Row("Restart after `kill -9` (s)", "storage", "SIGKILL, restart to first fetch", "seconds"),
+)
+BOOK_COLUMNS = {"straum": "Straum", "kafka": "Kafka", "kafka-synced": "Kafka with fsync"}
 REFERENCES = ("kafka", "kafka-synced")
 COLORS = ("#e4572e", "#3a86c8", "#8b62c9", "#3d9970", "#c9962b", "#888888")
 
@@ -46,11 +80,34 @@ def print_report(paths, update_docs):
     all_details = "".join(detail_tables(workload, results) for workload in WORKLOADS)
     print(introduction(environment) + summaries + all_details + targets_section(results) + failures(results))
     if update_docs:
-        page = PAGE.read_text(encoding="utf-8")
-        before, after = page.split(BEGIN)
-        text = introduction(environment) + targets_section(results) + summaries + failures(results)
+        all_tables = introduction(environment) + targets_section(results) + summaries + failures(results)
+        replace_generated(RESULTS_PAGE, "bench/compare", all_tables)
+        replace_generated(BOOK_PAGE, "bench/compare", f"\n{book_table(results)}{describe_run(environment)}")
         write_charts(results)
-        PAGE.write_text(before + BEGIN + text + END + after.split(END)[1], encoding="utf-8")
+
+
+def replace_generated(page, command, text):
+    """Replaces the part of a page between the two comments that name the command."""
+    begin, end = f"<!-- {command} begins -->\n", f"<!-- {command} ends -->\n"
+    before, rest = page.read_text(encoding="utf-8").split(begin)
+    page.write_text(f"{before}{begin}{text}\n{end}{rest.split(end)[1]}", encoding="utf-8")
+
+
+def book_table(results):
+    lines = []
+    for row in BOOK_ROWS:
+        servers = metric_rows(row.workload, row.metric, results).get(row.case, {})
+        medians = {server: statistics.median(rounds.values()) * row.scale for server, rounds in servers.items()}
+        lines.append([row.label, *(format_number(medians[name]) if name in medians else "–" for name in BOOK_COLUMNS)])
+    return markdown_table(["", *BOOK_COLUMNS.values()], lines)
+
+
+def describe_run(environment):
+    """Returns when and where the results were measured, and the commands that repeat them."""
+    versions = ", ".join(f"{name} {version}" for name, version in environment["versions"].items())
+    text = textwrap.fill(f"Measured on {environment['date']}: {environment['machine']}. Versions: {versions}.", 100)
+    commands = "\n".join(environment["commands"])
+    return f"\n{text}\n\n```sh\n{commands}\n```\n"
 
 
 def write_charts(results):
@@ -82,16 +139,7 @@ def format_with_spread(values, scale=1):
 
 
 def introduction(environment):
-    versions = ", ".join(f"{name} {version}" for name, version in environment["versions"].items())
-    commands = "\n".join(environment["commands"])
-    return f"""
-Measured on {environment["date"]}: {environment["machine"]}.
-Versions: {versions}.
-
-```sh
-{commands}
-```
-
+    return f"""{describe_run(environment)}
 `kafka` has its default settings and acknowledges without fsync; `kafka-synced` fsyncs every batch.
 `baseline` is a stub that only receives, writes, fsyncs and responds. Clients share the machine; CPU
 and memory are the server's. Values are medians of all rounds, in bold where Straum beats `kafka`.

@@ -59,7 +59,7 @@ const WARNINGS: [&str; 9] = [
         AND to_regclass('straum.barrier_sequence') IS NULL",
 ];
 
-/// The settings that matter under heavy load. `docs/benchmarks.md` has the measurements.
+/// The settings that matter under heavy load. `bench/README.md` has the measurements.
 const TUNING: [&str; 2] = [
     "SELECT 'backend_flush_after = 256kB, or commits stall while the kernel writes the tables back'
     WHERE current_setting('backend_flush_after') = '0'",

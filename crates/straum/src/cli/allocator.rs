@@ -2,7 +2,7 @@
 //!
 //! By default, each thread gets its own arena, each arena keeps up to 64 MiB of freed memory, and
 //! free pages between allocations are never returned. The process then exceeds its budget although
-//! its allocations do not: `docs/benchmarks.md` has the figures.
+//! its allocations do not.
 
 use std::time::Duration;
 use std::{io, thread};

@@ -49,6 +49,7 @@ fn read_markdown_pages() -> BTreeMap<PathBuf, String> {
         "CONTRIBUTING",
         "SECURITY",
         "bench/README",
+        "bench/RESULTS",
         "deploy/README",
         "tests/README",
     ];
