@@ -267,7 +267,12 @@ impl<F: FileSystem> DiskStorage<F> {
             if let Some(active) = self.wal.active_segment() {
                 let room_for_small_segments = active.end / SMALL_SEGMENT_HEADROOM_DIVISOR;
                 let needed_bytes = u64::from(size_bytes) + self.sort_bytes(state);
-                self.restore_reserve(state, needed_bytes + room_for_small_segments)?;
+                if self.settings.is_starter(active) {
+                    // A disk that is too small for the reserve still gets one regular segment.
+                    self.check_free_space(needed_bytes)?;
+                } else {
+                    self.restore_reserve(state, needed_bytes + room_for_small_segments)?;
+                }
             }
             self.roll_segment(state, size_bytes)
         });

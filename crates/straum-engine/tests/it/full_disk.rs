@@ -336,7 +336,7 @@ fn new_journal_takes_one_mebibyte_until_it_has_filled_it() {
         let mut engine = open(&files, options(LARGE_SEGMENT_BYTES));
         assert_eq!(engine.disk_full_reason(), None);
         (0..6).for_each(|_| _ = engine.append("log", &vec![7; 100_000]).unwrap());
-        engine.sync(now(2_000)).unwrap();
+        (0..100).for_each(|_| _ = engine.sync(now(2_000)).unwrap()); // Also runs maintenance.
         files.crash();
     };
 
@@ -348,6 +348,18 @@ fn new_journal_takes_one_mebibyte_until_it_has_filled_it() {
     assert!(reserve_bytes >= 2 * u64::from(LARGE_SEGMENT_BYTES));
     let engine = open(&files, options(LARGE_SEGMENT_BYTES));
     assert_eq!(read_from(&engine, "log", 0, u64::MAX).unwrap().len(), 12);
+}
+
+#[test]
+fn disk_without_space_for_the_reserve_holds_a_regular_segment() {
+    let files = SimulatedFileSystem::new(1);
+    files.set_capacity(5 * u64::from(LARGE_SEGMENT_BYTES) / 2);
+    let mut engine = open(&files, options(LARGE_SEGMENT_BYTES));
+
+    for _ in 0..25 {
+        engine.append("log", &vec![7; 100_000]).unwrap();
+        engine.sync(now(2_000)).unwrap();
+    }
 }
 
 #[test]
