@@ -77,10 +77,11 @@ pub enum PostgresError {
     /// The server does not accept writes.
     #[error("the server is a standby or read-only; name the primary in the URL, or all servers")]
     ReadOnly,
-    /// The server accepts writes, but the cluster may be on another one.
+    /// The server accepts writes, but the cluster or the outbox may be on another one.
     #[error(
-        "the server does not have this cluster, and a new cluster is created only while all hosts \
-         are reachable (if this server was reinitialized, rebuild it as a standby)"
+        "the schema is empty on this server, but may have data on an unreachable host (if you mean \
+         to create a cluster or an outbox or to restore a backup, remove the unreachable hosts \
+         from the URL; if instead this server has lost its data, rebuild it as a standby)"
     )]
     NoCluster,
     /// This host has a different cluster than another one.
