@@ -253,7 +253,7 @@ def test_documented_sidecar_shares_its_token_with_the_broker(engine):
     values["postgres"]["url"] = values["postgres"]["url"].replace("db.example", "postgres")
     del values["postgres"]["caSecret"]
     [stateful_set] = of_kind(render(values), "StatefulSet")
-    [sidecar] = stateful_set["spec"]["template"]["spec"]["initContainers"]
+    [_, sidecar] = stateful_set["spec"]["template"]["spec"]["initContainers"]
     [mount] = sidecar["volumeMounts"]
 
     postgres = engine.start_postgres("straum", "first")
@@ -337,6 +337,16 @@ def test_pod_settings_are_passed_through():
     }
     [stateful_set] = of_kind(render(settings | values), "StatefulSet")
     assert selects(settings, stateful_set["spec"]["template"]["spec"])
+
+
+def test_empty_pod_metadata_is_accepted():
+    render({"podLabels": None, "podAnnotations": None})
+
+
+def test_scaling_a_cluster_restarts_no_pod():
+    cluster = {"bucket": {"url": "s3://bucket/prefix"}}
+    [one], [three] = (of_kind(render(cluster | {"replicas": count}), "StatefulSet") for count in (1, 3))
+    assert one["spec"]["template"] == three["spec"]["template"]
 
 
 @pytest.mark.parametrize(

@@ -79,9 +79,9 @@ pub enum PostgresError {
     ReadOnly,
     /// The server accepts writes, but the cluster or the outbox may be on another one.
     #[error(
-        "the schema is empty on this server, but may have data on an unreachable host (if you mean \
-         to create a cluster or an outbox or to restore a backup, remove the unreachable hosts \
-         from the URL; if instead this server has lost its data, rebuild it as a standby)"
+        "the schema is empty on this server, but may have data on another host (if you mean to \
+         create a cluster or an outbox or to restore a backup, remove any unreachable hosts from \
+         the URL; if instead this server has lost its data, rebuild it as a standby)"
     )]
     NoCluster,
     /// This host has a different cluster than another one.

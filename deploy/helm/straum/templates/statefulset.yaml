@@ -1,7 +1,6 @@
 {{- $name := include "straum.name" . }}
 {{- $protocol := include "straum.protocol" . }}
 {{- $store := .Values.bucket.url | default .Values.postgres.url }}
-{{- $hasPeers := gt (int .Values.replicas) 1 }}
 {{- $databases := pick .Values "postgres" "outbox" }}
 {{- $secretVolumes := include "straum.secretVolumes" . | fromYaml -}}
 # Clustered brokers have no state, but clients need a stable hostname for each.
@@ -20,8 +19,8 @@ spec:
     matchLabels: {{- include "straum.selectorLabels" . | nindent 6 }}
   template:
     metadata:
-      labels: {{- merge (include "straum.selectorLabels" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
-      annotations: {{- merge (dict "kubectl.kubernetes.io/default-container" "broker") .Values.podAnnotations | toYaml | nindent 8 }}
+      labels: {{- merge (include "straum.selectorLabels" . | fromYaml) (.Values.podLabels | default dict) | toYaml | nindent 8 }}
+      annotations: {{- merge (dict "kubectl.kubernetes.io/default-container" "broker") (.Values.podAnnotations | default dict) | toYaml | nindent 8 }}
     spec:
       serviceAccountName: {{ $name }}
       automountServiceAccountToken: false
@@ -43,9 +42,9 @@ spec:
             matchLabels: {{- include "straum.selectorLabels" $ | nindent 14 }}
         {{- end }}
       {{- end }}
-      {{- if or $hasPeers .Values.initContainers }}
+      {{- if or $store .Values.initContainers }}
       initContainers:
-        {{- if $hasPeers }}
+        {{- if $store }}
         # A new pod has a new IP address, but Kubernetes' DNS caches the previous answer for 30 seconds.
         # A broker leads partitions as soon as it starts, so it waits until clients can find it.
         - name: await-dns
