@@ -4,6 +4,7 @@ A container is a process with id 1, its own IP address, and a read-only root tha
 machine's /usr in place of an image.
 """
 
+import contextlib
 import os
 import shutil
 import signal
@@ -181,6 +182,11 @@ class Engine:
         for process in self.processes:
             process.kill()
             process.wait()
+        # This is process 1, so it inherits the children of those processes. They may still be writing.
+        with contextlib.suppress(ProcessLookupError, ChildProcessError):
+            os.kill(-1, signal.SIGKILL)
+            while True:
+                os.wait()
         for number, container in enumerate(self.containers, 2):
             run("ip", "link", "delete", f"veth{number}")
             if container.log_path.exists():
