@@ -36,11 +36,10 @@ const PROMOTION_PAUSE: Duration = Duration::from_secs(15);
 pub fn start(server: Arc<ServerState>, outbox: Outbox) {
     let status = OutboxStatus { database: outbox.to_string(), ..OutboxStatus::default() };
     server.outbox.send_replace(Some(status));
-    let outbox = Arc::new(outbox);
-    supervise(&Handle::current(), "outbox", server, move |server| run(server, Arc::clone(&outbox)));
+    supervise(&Handle::current(), "outbox", server, move |server| run(server, outbox.clone()));
 }
 
-async fn run(server: Arc<ServerState>, outbox: Arc<Outbox>) {
+async fn run(server: Arc<ServerState>, outbox: Outbox) {
     let relay_problem = watch::Sender::new(None);
     let count = watch::Sender::new(None);
     tokio::select! {
