@@ -4,7 +4,9 @@ use super::findings::AnomalyCollector;
 use super::kinds::AnomalyKind;
 use super::labels::{HistoryLabels, format_outcome};
 use super::{Anomaly, MAX_EXAMPLES};
-use crate::history::{Action, History, Operation, Outcome};
+use crate::history::{
+    Action, AdminRequest, History, Operation, Outcome, UNKNOWN_TOPIC_OR_PARTITION,
+};
 use crate::measure::OperationKind;
 use crate::time::{Nanos, SECOND};
 
@@ -65,6 +67,7 @@ fn check_requests_ever_succeed(history: &History, findings: &mut AnomalyCollecto
         // Faults excuse the failures, unless some attempt ran while no fault was active.
         let is_undisturbed = |operation: &Operation| {
             request_name(operation) == Some(kind)
+                && !lacks_its_topic(operation)
                 && fault_free_since(history, operation)
                     .is_some_and(|healed_ns| healed_ns <= operation.invoked_ns)
         };
@@ -81,6 +84,15 @@ fn check_requests_ever_succeed(history: &History, findings: &mut AnomalyCollecto
             )
         });
     }
+}
+
+/// Returns whether an admin request failed because its topic did not exist. That is the correct
+/// response if a fault prevented the topic's creation, and the check of topics decides whether it is.
+fn lacks_its_topic(operation: &Operation) -> bool {
+    let Action::Admin { request, .. } = &operation.action else { return false };
+    let Outcome::Fail(error) = &operation.outcome else { return false };
+    let is_creation = matches!(request, AdminRequest::CreateTopic { .. });
+    !is_creation && error.code == i64::from(UNKNOWN_TOPIC_OR_PARTITION)
 }
 
 /// Maximum time a client may wait for a response while no fault is active.

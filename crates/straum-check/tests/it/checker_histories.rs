@@ -606,6 +606,22 @@ fn crashes_and_local_assigns_do_not_count_as_successes() {
     );
 }
 
+#[test]
+fn fault_that_prevents_a_creation_excuses_the_requests_for_the_missing_topic() {
+    let never_succeeds = |last_request| {
+        let text = format!(
+            "fault for 5s
+             p0@n0 topic t create 1 -> info
+             6s later
+             p1@n0 topic t {last_request}"
+        );
+        anomaly_names(&text).contains(&"never-succeeds")
+    };
+    assert!(!never_succeeds("delete -> unknown-topic"));
+    assert!(never_succeeds("delete -> info"));
+    assert!(never_succeeds("create 1 -> unknown-topic"));
+}
+
 /// A client that crashed in the middle of a request says nothing about the node's availability.
 #[test]
 fn availability_ignores_abandoned_requests() {
