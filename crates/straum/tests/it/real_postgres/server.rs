@@ -163,7 +163,10 @@ impl Server {
     /// Starts a primary, and restores a file that holds a [`dump`](Self::dump).
     pub(crate) async fn from_dump(path: &Path) -> Self {
         let server = Self::primary().await;
-        try_sql(&server.url(), &fs::read_to_string(path).unwrap()).await.unwrap();
+        // As pg_dump does, because a function can precede the tables that it uses.
+        let script =
+            "SET check_function_bodies = off;".to_owned() + &fs::read_to_string(path).unwrap();
+        try_sql(&server.url(), &script).await.unwrap();
         server
     }
 
