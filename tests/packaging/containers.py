@@ -1,4 +1,4 @@
-"""A stand-in for a container engine. `run` starts pytest in namespaces of its own for it.
+"""A stand-in for a container engine. `helm` starts pytest in namespaces of its own for it.
 
 A container is a process with id 1, its own IP address, and a read-only root that holds the
 machine's /usr in place of an image.
@@ -95,11 +95,6 @@ class Container:
     def is_running(self):
         return self.process.poll() is None
 
-    def succeeds(self, *command):
-        """Runs a health check."""
-        assert self.is_running(), f"{self.name} has exited"
-        return subprocess.run(self._enter(command), capture_output=True).returncode == 0
-
     def execute(self, *command, **options):
         return run(*self._enter(command), **options)
 
@@ -130,7 +125,6 @@ class Engine:
         binaries = directory / "bin"
         binaries.mkdir()
         shutil.copy(os.environ["STRAUM"], binaries / "straum")
-        shutil.copy(ROOT / "deploy/image/entrypoint", binaries)
         shutil.copy(shutil.which("busybox"), binaries / "wget")
         (directory / "hosts").write_text("127.0.0.1 localhost\n")
         run("mount", "--bind", directory / "hosts", "/etc/hosts")
