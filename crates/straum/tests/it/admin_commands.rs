@@ -522,6 +522,18 @@ fn revoking_a_permission_keeps_denials_and_listing_shows_what_applies() {
     assert_eq!(listed.collect::<Vec<_>>(), [["*", "ALLOW"], ["y", "DENY"]]);
 }
 
+#[test]
+fn revoking_a_role_keeps_the_other_role() {
+    let cluster = Cluster::start(1, &["--super-user=ANONYMOUS"]);
+    let bob = "--principal bob --topic t --group g --transactional-id x";
+    cluster.run(&format!(
+        "straum acl create {bob} --consumer --producer; straum acl delete {bob} --producer --yes"
+    ));
+    let listed = cluster.json("acl list");
+    let operations = listed.as_array().unwrap().iter().map(|acl| &acl["operation"]);
+    assert_eq!(operations.collect::<Vec<_>>(), ["READ", "READ"]);
+}
+
 /// Connects through a proxy that swallows the first response to a `Produce` request.
 struct LossyConnector(Arc<AtomicUsize>);
 

@@ -39,13 +39,8 @@ pub enum AclAction {
     Create {
         #[command(flatten)]
         selection: Selection,
-        /// Instead of --operation: read, on --topic and --group.
-        #[arg(long, conflicts_with_all = ["operation", "deny", "cluster"])]
-        consumer: bool,
-        /// Instead of --operation: write, on --topic and --transactional-id. It does not allow
-        /// creating the topic.
-        #[arg(long, conflicts_with_all = ["operation", "deny", "cluster"])]
-        producer: bool,
+        #[command(flatten)]
+        roles: Roles,
     },
 
     /// Delete the bindings that match all options exactly. Denials are deleted only with --deny.
@@ -54,8 +49,39 @@ pub enum AclAction {
         #[command(flatten)]
         selection: Selection,
         #[command(flatten)]
+        roles: Roles,
+        #[command(flatten)]
         confirmation: Confirmation,
     },
+}
+
+/// The shorthands for the operations that consumers and producers need.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub struct Roles {
+    /// Instead of --operation: read, on --topic and --group.
+    #[arg(long, conflicts_with_all = ["operation", "deny", "cluster"])]
+    consumer: bool,
+
+    /// Instead of --operation: write, on --topic and --transactional-id. It does not allow
+    /// creating the topic.
+    #[arg(long, conflicts_with_all = ["operation", "deny", "cluster"])]
+    producer: bool,
+}
+
+impl Roles {
+    /// Returns the roles' operations on a type of resource. Reading and writing imply describing.
+    fn operations(self, resource: ResourceType) -> impl Iterator<Item = Operation> {
+        use ResourceType::{Group, Topic, TransactionalId};
+        let reads = self.consumer && matches!(resource, Topic | Group);
+        let writes = self.producer && matches!(resource, Topic | TransactionalId);
+        reads.then_some(Operation::Read).into_iter().chain(writes.then_some(Operation::Write))
+    }
+
+    /// Returns whether no role was passed, or the binding has one of the roles' operations.
+    fn matches(self, AclBinding { resources, entry }: &AclBinding) -> bool {
+        let is_absent = !self.consumer && !self.producer;
+        is_absent || self.operations(resources.resource).any(|other| other == entry.operation)
+    }
 }
 
 /// The options that describe bindings. Each may be repeated.
@@ -186,11 +212,8 @@ impl Selection {
             && (!self.prefixed || resources.pattern == PatternType::Prefixed)
     }
 
-    /// Returns the bindings to create. `operations` returns the operations for a type of resource.
-    fn expand(
-        &self,
-        operations: impl Fn(ResourceType) -> Vec<Operation>,
-    ) -> Result<Vec<AclBinding>> {
+    /// Returns the bindings to create.
+    fn expand(&self, roles: Roles) -> Result<Vec<AclBinding>> {
         let usage = |text: &str| Err(AdminError::Usage(text.to_owned()));
         let all_resources = self.resources();
         if self.principal.is_empty() {
@@ -211,7 +234,8 @@ impl Selection {
         let hosts = if self.host.is_empty() { &[WILDCARD.to_owned()][..] } else { &self.host };
         let mut bindings = Vec::new();
         for resources in all_resources {
-            let operations = operations(resources.resource);
+            let mut operations = self.operation.clone();
+            operations.extend(roles.operations(resources.resource));
             if operations.is_empty() {
                 return usage(
                     "pass --operation, or --consumer for topics and groups, or --producer for \
@@ -277,26 +301,18 @@ impl Action for AclAction {
                 warn_unless_enforced(client, output).await;
                 output.print(&to_json(&bindings), &to_table(&bindings))
             }
-            Self::Create { selection, consumer, producer } => {
-                // Reading and writing imply describing.
-                let bindings = selection.expand(|resource| {
-                    use ResourceType::{Group, Topic, TransactionalId};
-                    let read =
-                        (consumer && matches!(resource, Topic | Group)).then_some(Operation::Read);
-                    let write = (producer && matches!(resource, Topic | TransactionalId))
-                        .then_some(Operation::Write);
-                    selection.operation.iter().copied().chain(read).chain(write).collect()
-                })?;
+            Self::Create { selection, roles } => {
+                let bindings = selection.expand(roles)?;
                 client.create_acls(&bindings).await?;
-                if consumer && selection.group.is_empty() {
+                if roles.consumer && selection.group.is_empty() {
                     output
                         .warn(&"to join a consumer group, the user also needs --consumer --group");
                 }
                 warn_unless_enforced(client, output).await;
                 output.print(&to_json(&bindings), &to_table(&bindings))
             }
-            Self::Delete { selection, confirmation } => {
-                delete(client, output, &selection, confirmation).await
+            Self::Delete { selection, roles, confirmation } => {
+                delete(client, output, &selection, roles, confirmation).await
             }
         }
     }
@@ -312,13 +328,14 @@ async fn delete(
     client: &Client,
     output: &Output,
     selection: &Selection,
+    roles: Roles,
     confirmation: Confirmation,
 ) -> Result {
     if selection.principal.is_empty() && selection.resources().is_empty() {
         return Err(AdminError::Usage("pass --principal or a resource, such as --topic".into()));
     }
     let mut bindings = client.list_acls().await?;
-    bindings.retain(|binding| selection.matches(binding));
+    bindings.retain(|binding| selection.matches(binding) && roles.matches(binding));
     if bindings.is_empty() {
         return Err(AdminError::NotFound(
             "no ACL binding matches exactly; see `straum acl list`".into(),
