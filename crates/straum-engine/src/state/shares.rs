@@ -645,6 +645,25 @@ mod tests {
             self.records.extend(after.map(|record| (offset, record)));
             Some(())
         }
+
+        /// Returns the model after an update, or `None` if the update must be rejected.
+        fn updated(
+            &self,
+            list: &[(Range<Offset>, Transition)],
+            lock: &Arc<ShareLock>,
+            rules: DeliveryRules,
+        ) -> Option<Self> {
+            let mut changed = self.clone();
+            let mut added = 0;
+            for (range, transition) in list {
+                for offset in range.clone() {
+                    changed.step(offset, *transition, lock, rules)?;
+                    added += usize::from(*transition == Transition::Acquire(0));
+                }
+            }
+            let has_room = self.undelayed_count() + added <= rules.max_in_flight as usize;
+            (added == 0 || has_room).then_some(changed)
+        }
     }
 
     fn apply(state: &mut State, action: ShareAction<'_>) -> Outcome {
@@ -673,6 +692,8 @@ mod tests {
 
     #[test]
     fn runs_match_a_model_of_single_records_and_survive_a_snapshot() {
+        /// How often an invalid update is drawn again. Only about one draw in 15 is valid.
+        const MAX_REDRAWS: usize = 4;
         let mut state = State::default();
         let mut rng = fastrand::Rng::with_seed(1);
         let mut model = Model::default();
@@ -702,7 +723,12 @@ mod tests {
                     }
                 }
             } else {
-                let list = random_ranges(&mut rng, &model);
+                let mut list = random_ranges(&mut rng, &model);
+                for _ in 0..MAX_REDRAWS {
+                    if model.updated(&list, &lock, rules).is_none() {
+                        list = random_ranges(&mut rng, &model);
+                    }
+                }
                 let (_, share) = state.shares.range(..).next().unwrap();
                 let split = share.split_at_runs(ShareRanges::encode(&list, &mut buffer), session);
                 let ranges =
@@ -711,23 +737,13 @@ mod tests {
                     &mut state,
                     ShareAction::Update { member: "m", session, rules, budget, ranges },
                 );
-                let mut changed = model.clone();
-                let mut steps = list.iter().flat_map(|(range, transition)| {
-                    range.clone().map(|offset| (offset, *transition))
-                });
-                let added = steps
-                    .clone()
-                    .filter(|(_, transition)| *transition == Transition::Acquire(0))
-                    .count();
-                let is_allowed = steps.all(|(offset, transition)| {
-                    changed.step(offset, transition, &lock, rules).is_some()
-                }) && (added == 0 || model.undelayed_count() + added <= 24);
+                let changed = model.updated(&list, &lock, rules);
                 assert_eq!(
                     matches!(outcome, Outcome::RecordsChanged { .. }),
-                    is_allowed,
+                    changed.is_some(),
                     "{list:?}"
                 );
-                if is_allowed {
+                if let Some(changed) = changed {
                     model = changed;
                     successes += 1;
                 }
@@ -757,7 +773,7 @@ mod tests {
             assert_eq!(restored.shares.get(key), Some(share));
             assert_eq!(restored.in_flight_index(), state.in_flight_index());
         }
-        assert!(successes > scaled(2_000), "only {successes} commands succeeded");
+        assert!(successes > scaled(4_000), "only {successes} commands succeeded");
     }
 
     #[test]
