@@ -283,6 +283,7 @@ async fn fail_after_each_claim() {
 
 async fn produce_huge() {
     const ROWS: i64 = 1_000_000;
+    const ROWS_PER_WAIT: usize = 50_000;
     let server = start_database().await;
     let dir = TempDir::new().unwrap();
     let broker = start_broker(&dir, &["--outbox", &server.url(), "--memory=128MB"]).await;
@@ -294,6 +295,11 @@ async fn produce_huge() {
         SELECT count(outbox.produce('t', value => repeat('x', 150))) FROM generate_series(1, {ROWS})"
     );
     server.sql(&statements).await;
+    // Each wait has a deadline, so a single wait would assert the relay's speed.
+    for published in (0..ROWS).step_by(ROWS_PER_WAIT) {
+        wait_for("more records", async || client.end_offsets("t").await.high_watermark > published)
+            .await;
+    }
     wait_until_drained(&server).await;
 
     assert_eq!(client.end_offsets("t").await.high_watermark, ROWS + 1);
