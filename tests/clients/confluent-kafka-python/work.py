@@ -19,7 +19,9 @@ while True:
         if message.error():
             sys.exit(message.error())
         job = message.value().decode()
-        print(job, message.delivery_count(), flush=True)
+        # Workers share an output file. With PYTHONUNBUFFERED, print would write a line in pieces.
+        sys.stdout.write(f"{job} {message.delivery_count()}\n")
+        sys.stdout.flush()
         if stall:
             signal.pause()
         time.sleep(job_ms / 1000)
