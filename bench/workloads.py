@@ -193,9 +193,11 @@ def latency(server, options):
 
 def fanout(server, options):
     load(server, "topics", "follow", 12)
+    tail = partial(load, server, "latency", "follow", 12)
+    # The general warm-up has no waiting consumers. Without this one, Kafka can lose half its rate or more.
+    tail(consumers=10, seconds=15 * options.seconds)
     for consumers in (1, 10, 100):
-        send = partial(load, server, "latency", "follow", 12, consumers=consumers, seconds=options.seconds)
-        yield pluralize(consumers, "consumer"), send
+        yield pluralize(consumers, "consumer"), partial(tail, consumers=consumers, seconds=options.seconds)
 
 
 def scale(server, options):
