@@ -37,17 +37,27 @@ END
 $$;
 
 -- Returns whether this much space is free. PostgreSQL does not report that, so this has to try.
+--
+-- The probe is dropped, and not rolled back. A rollback removes the files of an unlogged table before
+-- its WAL record is durable. After a crash at that moment, PostgreSQL's first start fails.
 CREATE FUNCTION straum.has_space(bytes bigint) RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+    fits boolean = true;
 BEGIN
     SET LOCAL synchronous_commit = off;
     LOCK straum.reserve IN SHARE UPDATE EXCLUSIVE MODE; -- Excludes other brokers, but no backup.
     BEGIN
         CREATE UNLOGGED TABLE straum.space_probe (LIKE straum.reserve) WITH (fillfactor = 10);
-        PERFORM straum.fill_table('straum.space_probe'::text::regclass, bytes);
-        RAISE 'undo';
-    EXCEPTION
-        WHEN raise_exception THEN RETURN true;
-        WHEN disk_full THEN RETURN false;
+        BEGIN
+            PERFORM straum.fill_table('straum.space_probe'::text::regclass, bytes);
+        EXCEPTION WHEN disk_full THEN
+            fits = false;
+        END;
+        TRUNCATE straum.space_probe; -- Frees the space now; DROP would wait for the commit.
+        DROP TABLE straum.space_probe;
+        RETURN fits;
+    EXCEPTION WHEN disk_full THEN
+        RETURN false;
     END;
 END
 $$;

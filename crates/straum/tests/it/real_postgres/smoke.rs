@@ -8,7 +8,7 @@ use super::managed::assert_nothing_is_captured;
 use super::proxy::{Fault, Proxy};
 use super::rules::{ALL_RULES, cancel_commit};
 use super::run;
-use super::server::{Server, url};
+use super::server::{Server, SqlSession, url};
 use super::workload::exercise;
 use crate::common::{NON_IDEMPOTENT, batch, produce_request};
 
@@ -59,6 +59,28 @@ fn reinitialized_host_neither_splits_nor_halts_the_cluster() {
         second.produce("after").await;
         assert_eq!(second.consume_through("after").await, ["before", "after"]);
         Broker::assert_rejected(&[&url(&[empty.port, server.port])], "different clusters").await;
+    });
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn database_starts_after_a_crash_that_follows_a_probe_for_space() {
+    run(async {
+        let mut server = Server::primary().await;
+        drop(Broker::start(&[&server.url()]).await); // Creates the schema.
+        // Flushes the WAL during the probe, as the commit of any other session would.
+        let flush_instead_of_filling = "
+            GRANT EXECUTE ON FUNCTION pg_switch_wal TO straum;
+            CREATE OR REPLACE FUNCTION straum.fill_table(target regclass, bytes bigint) RETURNS void
+            LANGUAGE sql AS 'SELECT pg_switch_wal()'";
+        server.sql(flush_instead_of_filling).await;
+        let session = SqlSession::open(&server.url()).await.unwrap();
+        assert_eq!(session.run("BEGIN; SELECT straum.has_space(0)").await.unwrap(), "t");
+
+        server.crash();
+        server.start().await;
+
+        assert_eq!(server.sql("SELECT straum.has_space(0)").await, "t");
     });
 }
 
