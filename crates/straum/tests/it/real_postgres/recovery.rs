@@ -205,11 +205,16 @@ async fn repair_random_fault(seed: u64, has_bucket: bool) {
     let location =
         if has_bucket { vec![&*bucket, "--journal", &database] } else { vec![&*database] };
     let broker = Broker::start(&location).await;
+    let mut in_newest_segment = 0;
     for step in 0..STEPS {
         broker.commit_offset_after(&format!("step {step:02}")).await;
-        broker.fill(if step % 6 == 2 && step < 18 { 9 } else { 0 }).await;
+        if step % 6 == 2 && step < 18 {
+            in_newest_segment = server.last_position().await;
+            broker.fill(9).await;
+        }
     }
-    server.trim_beyond(5).await;
+    // A segment whose entries are still in the journal would be repaired without any loss.
+    server.trim_beyond(in_newest_segment).await;
     drop(broker);
 
     let in_entry = format!("position('step {}' in entry) > 0", rng.u64(18..STEPS));
