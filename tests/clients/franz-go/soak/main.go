@@ -63,6 +63,7 @@ func client(options ...kgo.Opt) *kgo.Client {
 		kgo.SeedBrokers(bootstrap),
 		kgo.SessionTimeout(30*time.Minute), kgo.RebalanceTimeout(30*time.Minute), kgo.HeartbeatInterval(time.Second),
 		kgo.FetchMaxWait(5*time.Minute),
+		kgo.AlwaysRetryEOF(), // The broker closes a connection whose request times out on its own clock.
 	)...)
 	Must(err)
 	return client
