@@ -177,7 +177,8 @@ impl<'a> Iterator for ChunkPayloadIter<'a> {
 
 impl<'a> ChunkPayloadIter<'a> {
     /// Like [`next`](Iterator::next), but also tells a reference from a payload.
-    #[inline]
+    #[expect(clippy::inline_always, reason = "a call adds 35 % to a poll of small messages")]
+    #[inline(always)]
     pub(crate) fn next_framed(&mut self) -> Option<FramedPayload<'a>> {
         let frame = read_frame(&mut self.frames, self.time_ms)?;
         let Frame { count, time_ms, object_size, payload } = frame;
