@@ -521,6 +521,16 @@ impl Broker {
         }
     }
 
+    /// Returns the leader epoch of all partitions. It holds only for the
+    /// [`live_nodes`](Self::live_nodes) of the same job.
+    pub(crate) fn leader_epoch(&self) -> i32 {
+        match (self.image.leader_epoch(), self.membership()) {
+            (None, _) => 0,
+            (Some(epoch), None) => epoch.get(),
+            (Some(epoch), Some(membership)) => membership.advertised_epoch(epoch),
+        }
+    }
+
     /// Returns the number of live brokers that lack a counterpart of the client's listener.
     pub(crate) fn count_brokers_without_listener(&self, client: &Client) -> usize {
         self.membership()

@@ -12,6 +12,7 @@ pub mod configs;
 pub mod credentials;
 pub mod group_configs;
 pub mod image;
+pub(crate) mod leader_epoch;
 pub mod nodes;
 pub(crate) mod patterns;
 pub mod registers;

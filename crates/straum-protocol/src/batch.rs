@@ -414,7 +414,7 @@ pub fn is_gap_placeholder(batch: &[u8]) -> bool {
 pub fn put_prefix<'a>(batch: &'a [u8], offset: u64, out: &mut impl bytes::BufMut) -> &'a [u8] {
     out.put_u64(offset);
     out.put_slice(&batch[LENGTH]);
-    out.put_u32(0); // The leader epoch never changes.
+    out.put_u32(0); // All records have leader epoch 0.
     &batch[PREFIX_BYTES..]
 }
 

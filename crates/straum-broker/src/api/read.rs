@@ -30,6 +30,8 @@ pub(crate) struct ClusterView<'a> {
     pub(crate) image: &'a MetadataImage,
     /// The live brokers, with the addresses for the client's listener.
     pub(crate) nodes: &'a [Node],
+    /// The epoch of the leaders that are chosen among `nodes`.
+    pub(crate) leader_epoch: i32,
     /// The id of this broker.
     pub(crate) node_id: i32,
     /// The topics that clients with this principal and client id consume in share groups.
@@ -206,6 +208,7 @@ impl ApiCall {
         let client_id = self.context.client_id.clone();
         let read = move |broker: &Broker| LiveBrokers {
             nodes: broker.live_nodes(&client),
+            leader_epoch: broker.leader_epoch(),
             node_id: broker.node_id(),
             queue_topics: broker.share_members().queue_topics(&client.principal, &client_id),
         };
@@ -227,6 +230,9 @@ impl ApiCall {
 pub(super) struct LiveBrokers {
     /// The live brokers, with the addresses for the client's listener.
     pub(super) nodes: Vec<Node>,
+    /// The epoch of the leaders that are chosen among `nodes`. A later image's epoch would not do:
+    /// it could tie a client to a broker that has left meanwhile.
+    pub(super) leader_epoch: i32,
     /// The id of this broker.
     pub(super) node_id: i32,
     /// The topics that clients with this principal and client id consume in share groups.
@@ -235,7 +241,7 @@ pub(super) struct LiveBrokers {
 
 impl LiveBrokers {
     pub(super) fn view<'a>(&'a self, image: &'a MetadataImage) -> ClusterView<'a> {
-        let Self { nodes, node_id, queue_topics } = self;
-        ClusterView { image, nodes, node_id: *node_id, queue_topics }
+        let Self { nodes, leader_epoch, node_id, queue_topics } = self;
+        ClusterView { image, nodes, leader_epoch: *leader_epoch, node_id: *node_id, queue_topics }
     }
 }

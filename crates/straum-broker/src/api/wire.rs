@@ -1,10 +1,12 @@
-//! The values of Kafka's responses: conversions of strings and numbers, and the leader epoch.
+//! The values of Kafka's responses: conversions of strings and numbers, and leader epochs.
 
 use bytes::{Buf, Bytes};
 use kafka_protocol::protocol::StrBytes;
 
-/// The leader epoch of every partition. Any broker serves any partition, so it never changes.
-pub(super) const LEADER_EPOCH: i32 = 0;
+/// The leader epoch of every record, and so of every offset. In Kafka, a record's epoch reveals that
+/// its log was truncated, which never happens here. Only the epoch of a partition's leader
+/// [rises](crate::metadata::leader_epoch).
+pub(super) const RECORD_EPOCH: i32 = 0;
 
 /// Kafka's value for a leader epoch that is not known.
 pub(super) const NO_LEADER_EPOCH: i32 = -1;

@@ -55,7 +55,8 @@ struct WaitingRead {
     since_ms: u64,
 }
 
-/// The heartbeats, evictions, shard moves and freeze requests that were proposed together.
+/// The heartbeats, evictions, leader epochs, shard moves and freeze requests that were proposed
+/// together.
 #[derive(Clone, Copy)]
 struct MaintenanceRound {
     last_proposal: RequestToken,
@@ -527,6 +528,7 @@ impl ClusterLoop {
         if journal.is_ready() && !journal.is_unavailable() && maintenance.is_none() {
             let mut batches = membership.plan_evictions(journal.engine(), now);
             batches.extend(membership.heartbeat_if_due(now));
+            batches.extend(membership.plan_leader_epoch(image, journal.engine(), now));
             batches.extend(membership.plan_shard_moves(image, coordinator.groups(), now));
             if image.cluster_id().is_none() {
                 // A broker with another cluster name may create the cluster first.

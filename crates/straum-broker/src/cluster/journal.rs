@@ -31,7 +31,7 @@ use crate::cluster::peer_connections::{ControlMessage, PeerConnections};
 use crate::limits::pool::{ClientKey, Permit, Pool};
 use crate::metadata::cluster_version::ClusterVersion;
 use crate::metadata::nodes::PeerAddress;
-use crate::metadata::registers::{BROKER_PREFIX, COORDINATOR_PREFIX, PEER_SECRET};
+use crate::metadata::registers::{BROKER_PREFIX, COORDINATOR_PREFIX, LEADER_EPOCH, PEER_SECRET};
 
 const NANOS_PER_MS: u64 = 1_000_000;
 const NANOS_PER_MINUTE: u64 = 60_000 * NANOS_PER_MS;
@@ -296,7 +296,12 @@ impl ClusterJournal {
             Some(snapshot) => Replica::from_snapshot(&settings, snapshot, 0),
             None => Replica::new(&settings, 0),
         };
-        replica.set_transient_registers(&[BROKER_PREFIX, COORDINATOR_PREFIX, PEER_SECRET]);
+        replica.set_transient_registers(&[
+            BROKER_PREFIX,
+            COORDINATOR_PREFIX,
+            LEADER_EPOCH,
+            PEER_SECRET,
+        ]);
 
         let (event_sender, event_receiver) = unbounded();
         Ok(Self {

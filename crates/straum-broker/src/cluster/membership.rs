@@ -27,6 +27,7 @@ use crate::groups::Groups;
 use crate::metadata::clients::CONSOLE_LISTENER;
 use crate::metadata::cluster_version::{SupportedVersions, VersionLimit};
 use crate::metadata::image::MetadataImage;
+use crate::metadata::leader_epoch::LeaderEpoch;
 use crate::metadata::nodes::{BrokerAddress, Node, PeerAddress, leader_weight};
 use crate::metadata::registers::{
     BROKER_PREFIX, PEER_SECRET, delete_register, set_register, to_json,
@@ -424,6 +425,28 @@ impl Membership {
         };
         let failed = self.other_brokers.iter().filter(|(id, _)| self.has_failed(**id, now));
         failed.filter_map(evict).collect()
+    }
+
+    /// Returns the write that raises the leader epoch, if the registered brokers have changed.
+    pub(crate) fn plan_leader_epoch(
+        &self,
+        image: &MetadataImage,
+        engine: &Engine,
+        now: Now,
+    ) -> Option<WriteBatch> {
+        let epoch = image.leader_epoch().filter(|_| !self.is_leaving())?;
+        let registers = engine.registers(BROKER_PREFIX);
+        let registered: Vec<_> = registers.filter_map(|(name, ..)| parse_broker_id(name)).collect();
+        epoch.plan_raise(&registered, now.time_ms)
+    }
+
+    /// Returns the epoch to advertise with [`live_nodes`](Self::live_nodes).
+    ///
+    /// A broker lists itself even before it has registered, and after an eviction. If it failed
+    /// then, no new epoch would release the clients that it has sent to itself. It therefore
+    /// advertises a lower epoch than the other brokers do.
+    pub(crate) fn advertised_epoch(&self, epoch: &LeaderEpoch) -> i32 {
+        if epoch.covers(self.instance_id) { epoch.get() } else { epoch.get() - 1 }
     }
 
     /// Returns the brokers to exchange entries with: the live brokers that use this bucket, and the

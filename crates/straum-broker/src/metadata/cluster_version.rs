@@ -10,6 +10,7 @@
 //! |---|---|---|
 //! | 1 | 0.2.0 | |
 //! | 2 | 0.3.0 | Entries that request a segment; Poly1305 between brokers; data tables; home brokers; retry backoff; outboxes |
+//! | 3 | 0.4.0 | A leader epoch above 0 |
 
 use straum_engine::{Engine, RegisterVersion};
 
@@ -27,7 +28,7 @@ pub struct SupportedVersions {
 /// The versions of this build.
 impl Default for SupportedVersions {
     fn default() -> Self {
-        Self { min: 1, max: 2 }
+        Self { min: 1, max: 3 }
     }
 }
 
@@ -108,6 +109,11 @@ impl ClusterVersion {
     /// Returns whether the journal may have the registers of outboxes.
     pub(crate) fn has_outboxes(self) -> bool {
         self.level >= 2
+    }
+
+    /// Returns whether all brokers accept a request with a leader epoch above 0.
+    pub(crate) fn has_leader_epochs(self) -> bool {
+        self.level >= 3
     }
 
     pub(super) fn load(engine: &Engine) -> Result<Option<Self>, UnreadableRegister> {

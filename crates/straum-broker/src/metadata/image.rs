@@ -17,10 +17,11 @@ use crate::metadata::cluster_version::ClusterVersion;
 use crate::metadata::configs::{BrokerConfigs, ConfigMap};
 use crate::metadata::credentials::ScramUsers;
 use crate::metadata::group_configs::{GroupConfigs, GroupSettings};
+use crate::metadata::leader_epoch::LeaderEpoch;
 use crate::metadata::registers::{
     ACL_PREFIX, ACLS_ENFORCED, BROKER_CONFIGS, CLUSTER_ID, CLUSTER_VERSION, FAKE_CREDENTIAL_SECRET,
-    GROUP_CONFIGS_PREFIX, QUOTA_PREFIX, QUOTAS_VERSION, REVOCATIONS, STATIC_BROKER_CONFIGS,
-    TOPIC_PREFIX, USER_PREFIX, UnreadableRegister,
+    GROUP_CONFIGS_PREFIX, LEADER_EPOCH, QUOTA_PREFIX, QUOTAS_VERSION, REVOCATIONS,
+    STATIC_BROKER_CONFIGS, TOPIC_PREFIX, USER_PREFIX, UnreadableRegister,
 };
 use crate::metadata::shards::{SHARD_COUNT, Shard, ShardOwner};
 use crate::metadata::topics::{self, INTERNAL_TOPICS, MAX_TOTAL_PARTITIONS, Topic};
@@ -102,6 +103,7 @@ impl GroupOverrides {
 pub struct MetadataImage {
     cluster_id: Option<Arc<str>>,
     cluster_version: ClusterVersion,
+    leader_epoch: Arc<LeaderEpoch>,
     topics_by_name: RedBlackTreeMapSync<Arc<str>, Arc<Topic>>,
     topics_by_id: HashTrieMapSync<Uuid, Arc<Topic>>,
     total_partitions: u32,
@@ -130,6 +132,7 @@ impl MetadataImage {
         let mut image = Arc::new(Self {
             cluster_id: None,
             cluster_version: ClusterVersion::default(),
+            leader_epoch: Arc::default(),
             topics_by_name: RedBlackTreeMapSync::default(),
             topics_by_id: HashTrieMapSync::default(),
             total_partitions: 0,
@@ -219,6 +222,10 @@ impl MetadataImage {
         } else if register == CLUSTER_VERSION {
             Arc::make_mut(image).cluster_version =
                 ClusterVersion::load(engine)?.unwrap_or_default();
+        } else if register == LEADER_EPOCH {
+            let decode = |(version, value)| LeaderEpoch::decode(version, value);
+            let epoch = stored.map(decode).transpose().map_err(unreadable)?;
+            Arc::make_mut(image).leader_epoch = Arc::new(epoch.unwrap_or_default());
         }
         Ok(())
     }
@@ -232,6 +239,11 @@ impl MetadataImage {
     /// Returns the cluster version.
     pub fn cluster_version(&self) -> ClusterVersion {
         self.cluster_version
+    }
+
+    /// Returns the leader epoch, or `None` if the cluster version is too low to have one.
+    pub(crate) fn leader_epoch(&self) -> Option<&LeaderEpoch> {
+        self.cluster_version.has_leader_epochs().then_some(&self.leader_epoch)
     }
 
     /// Returns the estimated memory of the image, in bytes.

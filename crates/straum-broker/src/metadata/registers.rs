@@ -14,6 +14,9 @@ pub(crate) const CLUSTER_NAME: &str = "cluster/name";
 /// The cluster version, in decimal. It names the newest formats that brokers may write.
 pub(crate) const CLUSTER_VERSION: &str = "cluster/version";
 
+/// The leader epoch of all partitions, and the brokers for which it was raised, in JSON.
+pub(crate) const LEADER_EPOCH: &str = "cluster/leader-epoch";
+
 /// The prefix of shard registers. Each holds the id of the broker that owns the shard.
 pub const COORDINATOR_PREFIX: &str = "coordinator/";
 

@@ -6,6 +6,7 @@ mod authorization;
 pub(crate) mod database;
 mod history;
 mod identity;
+mod leader_epochs;
 mod load;
 pub(crate) mod member;
 mod random;

@@ -29,7 +29,7 @@ use crate::api::records::transactional_read::TransactionalReadPlan;
 use crate::api::records::{READ_COMMITTED, remote_prefetch};
 use crate::api::server::ServerState;
 use crate::api::throttle::{self, Quota};
-use crate::api::wire::{LEADER_EPOCH, saturating_i64};
+use crate::api::wire::saturating_i64;
 use crate::auth::authorizer::Authorizer;
 use crate::background::cleaner::compaction::checkpoint::trailing_gap_end;
 use crate::broker::Broker;
@@ -497,12 +497,6 @@ fn plan_partition(
         remote_log: None,
         records: None,
         aborted: is_read_committed.then(Vec::new),
-    };
-    let log = match log {
-        Ok(_) if requested.current_leader_epoch > LEADER_EPOCH => {
-            Err(ResponseError::UnknownLeaderEpoch)
-        }
-        log => log,
     };
     let log = match log {
         Ok(log) => log,

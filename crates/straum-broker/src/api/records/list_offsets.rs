@@ -22,7 +22,7 @@ use crate::api::call::{ApiCall, CloseConnection, RequestContext};
 use crate::api::duplicates::find_duplicates;
 use crate::api::records::READ_COMMITTED;
 use crate::api::records::stored_reads::{self, Found, StoredPartition};
-use crate::api::wire::{LEADER_EPOCH, NO_LEADER_EPOCH, saturating_i64};
+use crate::api::wire::{NO_LEADER_EPOCH, RECORD_EPOCH, saturating_i64};
 use crate::broker::Broker;
 use crate::limits::memory::READ_THREAD_BYTES;
 use crate::metadata::topics::Topic;
@@ -209,15 +209,8 @@ fn plan_lookup(
     query: &ListOffsetsPartition,
     is_read_committed: bool,
 ) -> Result<OffsetOrSearch, ResponseError> {
-    let ListOffsetsPartition { partition_index: index, timestamp, current_leader_epoch, .. } =
-        *query;
+    let ListOffsetsPartition { partition_index: index, timestamp, .. } = *query;
     let log = topic.log_name(index).ok_or(ResponseError::UnknownTopicOrPartition)?;
-    if current_leader_epoch > LEADER_EPOCH {
-        return Err(ResponseError::UnknownLeaderEpoch);
-    }
-    if current_leader_epoch < NO_LEADER_EPOCH {
-        return Err(ResponseError::FencedLeaderEpoch);
-    }
     let Some(LogBounds { start_offset, high_watermark, last_stable_offset, max_time_ms, .. }) =
         broker.engine().bounds(log)
     else {
@@ -359,7 +352,7 @@ fn partition_response(
     match found {
         Ok(TimedOffset { time_ms, offset }) => {
             let epoch = if version >= FIRST_VERSION_WITH_LEADER_EPOCH && offset >= 0 {
-                LEADER_EPOCH
+                RECORD_EPOCH
             } else {
                 NO_LEADER_EPOCH
             };

@@ -1,6 +1,7 @@
-//! `OffsetForLeaderEpoch`: returns the end offset of a leader epoch. The leader epoch is always 0.
+//! `OffsetForLeaderEpoch`: returns the end offset of a leader epoch, by which a consumer checks
+//! that its position has survived a change of leaders (KIP-320). No log is ever truncated, so every
+//! epoch ends at the high watermark. That includes the epoch of an offset from another cluster.
 
-use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::offset_for_leader_epoch_request::OffsetForLeaderPartition;
 use kafka_protocol::messages::offset_for_leader_epoch_response::{
     EpochEndOffset, OffsetForLeaderTopicResult,
@@ -10,7 +11,7 @@ use kafka_protocol::messages::{
 };
 
 use crate::api::call::{ApiCall, CloseConnection, RequestContext};
-use crate::api::wire::{LEADER_EPOCH, saturating_i64};
+use crate::api::wire::saturating_i64;
 use crate::broker::Broker;
 
 pub(crate) async fn handle(
@@ -40,12 +41,11 @@ fn epoch_end_offset(
         Ok(log) => log,
         Err(error) => return response.with_error_code(error.code()),
     };
-    if requested.current_leader_epoch > LEADER_EPOCH {
-        return response.with_error_code(ResponseError::UnknownLeaderEpoch.code());
-    }
-    if requested.leader_epoch != LEADER_EPOCH {
-        return response; // No other epoch exists. The fields default to -1.
+    if requested.leader_epoch < 0 {
+        return response; // The fields default to -1.
     }
     let high_watermark = broker.engine().bounds(log).map_or(0, |bounds| bounds.high_watermark);
-    response.with_leader_epoch(LEADER_EPOCH).with_end_offset(saturating_i64(high_watermark))
+    response
+        .with_leader_epoch(requested.leader_epoch)
+        .with_end_offset(saturating_i64(high_watermark))
 }

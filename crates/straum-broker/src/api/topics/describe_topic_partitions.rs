@@ -12,10 +12,9 @@ use kafka_protocol::messages::{
 use super::replicas::replica_ids;
 use crate::api::call::RequestContext;
 use crate::api::read::ClusterView;
-use crate::api::wire::{LEADER_EPOCH, to_wire_string};
+use crate::api::wire::to_wire_string;
 use crate::auth::authorizer::Authorizer;
 use crate::metadata::acls::Resource;
-use crate::metadata::nodes::Node;
 
 /// The maximum number of partitions per page, as in Kafka (`max.request.partition.size.limit`).
 const MAX_PARTITIONS_PER_PAGE: usize = 2_000;
@@ -63,7 +62,7 @@ pub(crate) fn handle(
             let cursor = Cursor::default().with_topic_name(TopicName(to_wire_string(&name)));
             return response.with_next_cursor(Some(cursor.with_partition_index(first_partition)));
         }
-        let topic = describe_topic(&authorizer, view.nodes, &name, first_partition, remaining);
+        let topic = describe_topic(&authorizer, view, &name, first_partition, remaining);
         remaining -= topic.partitions.len();
         let next = first_partition + i32::try_from(topic.partitions.len()).unwrap_or(0);
         response.topics.push(topic);
@@ -77,7 +76,7 @@ pub(crate) fn handle(
 
 fn describe_topic(
     authorizer: &Authorizer<'_>,
-    nodes: &[Node],
+    view: &ClusterView<'_>,
     name: &str,
     first_partition: i32,
     max_partitions: usize,
@@ -97,11 +96,11 @@ fn describe_topic(
     };
     let skipped = usize::try_from(first_partition).unwrap_or(0);
     let partition = |(partition, _)| {
-        let replicas = replica_ids(nodes, topic, partition);
+        let replicas = replica_ids(view.nodes, topic, partition);
         DescribeTopicPartitionsResponsePartition::default()
             .with_partition_index(partition)
             .with_leader_id(replicas.first().copied().unwrap_or(BrokerId(-1)))
-            .with_leader_epoch(LEADER_EPOCH)
+            .with_leader_epoch(view.leader_epoch)
             .with_replica_nodes(replicas.clone())
             .with_isr_nodes(replicas)
             .with_eligible_leader_replicas(Some(Vec::new())) // The Java client fails on null.

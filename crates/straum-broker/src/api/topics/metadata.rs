@@ -19,7 +19,7 @@ use crate::api::call::{ApiCall, CloseConnection, RequestContext};
 use crate::api::errors::ApiError;
 use crate::api::home_broker;
 use crate::api::read::{ClusterView, ResponseTooLarge};
-use crate::api::wire::{LEADER_EPOCH, to_wire_string};
+use crate::api::wire::to_wire_string;
 use crate::api::write::{
     self, AdminOperation, MAX_TIMEOUT_MS, partition_limit_error, run_concurrently,
 };
@@ -27,7 +27,6 @@ use crate::auth::authorizer::Authorizer;
 use crate::metadata::acls::Resource;
 use crate::metadata::configs::TopicConfigs;
 use crate::metadata::image::MetadataImage;
-use crate::metadata::nodes::Node;
 use crate::metadata::topics::{self, ReplicaPlacement, Topic, is_valid_name};
 
 /// Kafka's value for authorized operations that were not requested.
@@ -91,7 +90,7 @@ fn build_response(
     let may_name_home = home_broker::may_be_named(context, request);
     let describe = |topic: &Topic| {
         let home = home_broker::for_topic(view, context, topic.id).filter(|_| may_name_home);
-        describe_topic(nodes, topic, home)
+        describe_topic(view, topic, home)
     };
     let look_up = |requested: &MetadataRequestTopic| match find_topic(&authorizer, requested) {
         Ok(topic) => describe(topic),
@@ -246,19 +245,19 @@ fn make_leader(replicas: &mut [BrokerId], leader: BrokerId) {
 }
 
 fn describe_topic(
-    nodes: &[Node],
+    view: &ClusterView<'_>,
     topic: &Topic,
     home_broker: Option<i32>,
 ) -> MetadataResponseTopic {
     let partition = |(partition, _)| {
-        let mut replicas = replica_ids(nodes, topic, partition);
+        let mut replicas = replica_ids(view.nodes, topic, partition);
         if let Some(id) = home_broker {
             make_leader(&mut replicas, BrokerId(id));
         }
         MetadataResponsePartition::default()
             .with_partition_index(partition)
             .with_leader_id(replicas.first().copied().unwrap_or(BrokerId(-1)))
-            .with_leader_epoch(LEADER_EPOCH)
+            .with_leader_epoch(view.leader_epoch)
             .with_replica_nodes(replicas.clone())
             .with_isr_nodes(replicas)
     };

@@ -17,8 +17,8 @@ use super::{GROUPS, Simulation, broker_options};
 use crate::common::{ConfigResource, api_versions_request, update_feature_request};
 
 const PORTS: [u16; 3] = [1, 2, 3];
-const OLD: u16 = 2;
-const NEW: u16 = 3;
+const OLD: u16 = 3;
+const NEW: u16 = 4;
 
 fn start(simulation: &mut Simulation, port: u16, max: u16) {
     let cluster_versions = SupportedVersions { min: OLD, max };

@@ -99,7 +99,6 @@ struct CachedTopic {
 #[derive(Debug)]
 struct CachedPartition {
     index: i32,
-    current_leader_epoch: i32,
     fetch_offset: i64,
     max_bytes: i32,
     /// Whether the last response had records for this partition.
@@ -342,7 +341,6 @@ impl CachedTopic {
         let partitions = self.partitions.iter().map(|cached| {
             FetchPartition::default()
                 .with_partition(cached.index)
-                .with_current_leader_epoch(cached.current_leader_epoch)
                 .with_fetch_offset(cached.fetch_offset)
                 .with_partition_max_bytes(cached.max_bytes)
         });
@@ -355,7 +353,6 @@ impl CachedPartition {
     fn new(requested: &FetchPartition, reported_offsets: Option<ReportedOffsets>) -> Self {
         Self {
             index: requested.partition,
-            current_leader_epoch: requested.current_leader_epoch,
             fetch_offset: requested.fetch_offset,
             max_bytes: requested.partition_max_bytes,
             was_served: false,
