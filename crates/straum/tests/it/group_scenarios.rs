@@ -35,6 +35,20 @@ fn code(error: ResponseError) -> i16 {
 }
 
 #[tokio::test]
+async fn offset_that_was_copied_from_kafka_is_returned_without_its_leader_epoch() {
+    let mut client = Client::new(&in_memory_server());
+    client.create_topic("t", 1, &[]).await;
+    for (committed, returned) in [(-1, -1), (0, 0), (1, -1), (i32::MAX, -1)] {
+        let mut commit = offset_commit_request("g", 5);
+        commit.topics[0].partitions[0].committed_leader_epoch = committed;
+        assert_eq!(client.call(&commit, 8).await.topics[0].partitions[0].error_code, 0);
+        let expected =
+            CommittedOffset { offset: 5, leader_epoch: returned, metadata: String::new() };
+        assert_eq!(client.committed_offset("g").await, expected);
+    }
+}
+
+#[tokio::test]
 async fn membership_and_offsets_survive_restart() {
     let mut broker = OnDiskBroker::new();
     broker.client.create_topic("t", 2, &[]).await;

@@ -16,7 +16,7 @@ use crate::api::call::RequestContext;
 use crate::api::coordinator::{CoordinatorRequest, Reply, ReplyResult};
 use crate::api::duplicates::distinct_partitions;
 use crate::api::groups::partitions_by_topic;
-use crate::api::wire::to_wire_string;
+use crate::api::wire::{NO_LEADER_EPOCH, RECORD_EPOCH, to_wire_string};
 use crate::broker::coordination::{CoordinatorContext, GroupContext};
 use crate::groups::AnyGroup;
 use crate::groups::offsets;
@@ -144,6 +144,9 @@ fn fetch_offsets(
                 return response;
             };
             let (epoch, metadata) = offsets::decode_epoch_and_metadata(&committed);
+            // A higher epoch has come from Kafka. librdkafka orders offsets by their epochs first, so
+            // it would take every record here for older than this offset, and never commit again.
+            let epoch = if epoch > RECORD_EPOCH { NO_LEADER_EPOCH } else { epoch };
             response
                 .with_committed_offset(committed.offset.cast_signed())
                 .with_committed_leader_epoch(epoch)
