@@ -1,6 +1,7 @@
 //! Clustered brokers that share only an in-memory bucket. Every broker must see the others' writes,
 //! even across object storage outages.
 
+use std::collections::BTreeMap;
 use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -34,8 +35,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::api_versions;
 use crate::common::{
-    Client, ConfigResource, Fetched, NON_IDEMPOTENT, batch, delete_topic_request, fetch_request,
-    group_id, iter_batches, offset_commit_request, partition_log_name, str_bytes, topic_name,
+    Client, ConfigResource, Fetched, NON_IDEMPOTENT, batch, create_topic_request,
+    delete_topic_request, fetch_request, group_id, iter_batches, offset_commit_request,
+    partition_log_name, str_bytes, topic_name,
 };
 use crate::faulty_store::FaultyStore;
 
@@ -377,19 +379,25 @@ async fn consumers_keep_reading_while_object_storage_rejects_writes() {
 
 /// Admin tools query every broker and sum the sizes.
 #[tokio::test(flavor = "multi_thread")]
-async fn partition_size_is_reported_by_exactly_one_broker() {
+async fn each_replica_is_in_a_log_dir_and_only_the_leader_has_a_size() {
     run_scenario(async {
         let mut brokers = ClusteredBroker::start_cluster([None; 3], true).await;
+        let mut creation = create_topic_request("t", 1);
+        creation.topics[0].replication_factor = 2;
+        assert_eq!(brokers[0].client.call(&creation, 7).await.topics[0].error_code, 0);
         brokers[0].append("t", "a").await;
-        let mut reported = 0;
+
+        let mut has_size = BTreeMap::new();
         for broker in &mut brokers {
-            broker.read_values("t", 0, 1).await;
+            let id = broker.server.broker.read(Broker::node_id).await.unwrap();
             let described =
                 broker.client.call(&DescribeLogDirsRequest::default().with_topics(None), 4).await;
             let topics = described.results.iter().flat_map(|dir| &dir.topics);
-            reported += topics.map(|topic| topic.partitions.len()).sum::<usize>();
+            has_size.extend(topics.map(|topic| (id, topic.partitions[0].partition_size > 0)));
         }
-        assert_eq!(reported, 1);
+        let metadata = brokers[0].client.metadata("t", false).await;
+        let replicas = &metadata.topics[0].partitions[0].replica_nodes;
+        assert_eq!(has_size, [(*replicas[0], true), (*replicas[1], false)].into());
     })
     .await;
 }

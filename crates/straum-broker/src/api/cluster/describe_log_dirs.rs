@@ -1,5 +1,6 @@
-//! `DescribeLogDirs`: reports the size of each partition that this broker leads, and the free disk
-//! space. Tools query all brokers and add up the sizes.
+//! `DescribeLogDirs`: lists the replicas that `Metadata` advertises for this broker, and reports the
+//! free disk space. Tools query all brokers and add up the sizes, so only the leader of a partition
+//! reports its size, and the other replicas are empty.
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
@@ -12,6 +13,7 @@ use kafka_protocol::messages::{DescribeLogDirsRequest, DescribeLogDirsResponse, 
 use crate::api::call::{ApiCall, CloseConnection};
 use crate::api::wire::{saturating_i64, to_wire_string};
 use crate::broker::Broker;
+use crate::metadata::nodes::{Node, advertised_replicas};
 use crate::metadata::topics::Topic;
 
 pub(crate) async fn handle(
@@ -33,12 +35,13 @@ pub(crate) async fn handle(
             Ok(all_topics) => all_topics,
             Err(error) => return Ok(response.with_error_code(error.code())),
         };
+        let nodes = broker.live_nodes(&context.client);
         let topics = all_topics.filter_map(|topic| {
             let partitions = match &requested {
                 Some(requested) => Some(requested.get(&*topic.name)?),
                 None => None,
             };
-            Some(describe_topic(broker, topic, partitions))
+            Some(describe_topic(broker, &nodes, topic, partitions))
         });
         let topics = topics.filter(|topic| !topic.partitions.is_empty());
         Ok(response.with_results(vec![dir.clone().with_topics(topics.collect())]))
@@ -57,20 +60,22 @@ fn describe_disk(data_dir: &Path) -> DescribeLogDirsResult {
     }
 }
 
-/// Describes the `requested` partitions that this broker leads. `None` requests all partitions.
+/// Describes this broker's replicas of the `requested` partitions. `None` requests all partitions.
 fn describe_topic(
     broker: &Broker,
+    nodes: &[Node],
     topic: &Topic,
     requested: Option<&HashSet<i32>>,
 ) -> DescribeLogDirsTopic {
     let is_requested = |index| requested.is_none_or(|requested| requested.contains(&index));
-    let partitions = (0..)
-        .zip(topic.logs.iter())
-        .filter(|(index, _)| is_requested(*index) && broker.is_partition_leader(topic, *index));
-    let partitions = partitions.map(|(index, log)| {
-        let size_bytes = broker.engine().bounds(log).map_or(0, |bounds| bounds.size_bytes);
+    let partitions = (0..).zip(topic.logs.iter()).filter(|(index, _)| is_requested(*index));
+    let partitions = partitions.filter_map(|(index, log)| {
+        let replicas = advertised_replicas(nodes, topic, index);
+        let is_leader = replicas.iter().position(|node| node.id == broker.node_id())? == 0;
+        let bounds = broker.engine().bounds(log).filter(|_| is_leader);
+        let size_bytes = bounds.map_or(0, |bounds| bounds.size_bytes);
         let partition = DescribeLogDirsPartition::default().with_partition_index(index);
-        partition.with_partition_size(saturating_i64(size_bytes))
+        Some(partition.with_partition_size(saturating_i64(size_bytes)))
     });
     let partitions = partitions.collect();
     let name = TopicName(to_wire_string(&topic.name));
