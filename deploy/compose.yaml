@@ -13,7 +13,7 @@ name: straum
 x-broker: &broker
   image: ${STRAUM_IMAGE:-straum:0.3.0}
   restart: unless-stopped
-  stop_grace_period: 15s
+  stop_grace_period: 15s # A broker takes up to 8 seconds to send its clients to the others.
   depends_on:
     postgres:
       condition: service_healthy

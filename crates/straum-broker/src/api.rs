@@ -21,6 +21,7 @@ pub(crate) mod records;
 mod security;
 pub mod server;
 pub mod session;
+pub mod shutdown;
 mod table;
 pub(crate) mod throttle;
 mod topics;

@@ -512,8 +512,8 @@ impl Broker {
         Node { id: self.node_id(), ..client.broker.clone() }
     }
 
-    /// Returns the live brokers, this one first, with the addresses advertised for the client's
-    /// listener.
+    /// Returns the live brokers, with the addresses advertised for the client's listener. This broker
+    /// is the first, unless it is leaving the cluster.
     pub(crate) fn live_nodes(&self, client: &Client) -> Vec<Node> {
         match self.membership() {
             Some(membership) => membership.live_nodes(self.now, client.listener),

@@ -56,6 +56,8 @@ pub enum Readiness {
     Ready,
     /// The broker has not confirmed the end of the cluster journal for too long.
     Stale,
+    /// The broker has been asked to stop.
+    Stopping,
     /// The broker's thread has stopped, or has not responded within a second.
     Unresponsive,
 }
@@ -97,6 +99,7 @@ impl LocalBroker {
     /// Returns whether the broker serves clients, which takes up to a second.
     pub async fn readiness(&self) -> Readiness {
         match read_with_timeout(&self.server, |_| ()).await {
+            Some(()) if self.server.shutdown.is_requested() => Readiness::Stopping,
             Some(()) if self.fresh_image().is_some() => Readiness::Ready,
             Some(()) => Readiness::Stale,
             None => Readiness::Unresponsive,

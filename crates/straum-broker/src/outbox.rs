@@ -47,7 +47,7 @@ async fn run(server: Arc<ServerState>, outbox: Outbox) {
         () = count_rows(&outbox, &count) => {}
         () = follow_promotions(&outbox) => {}
         () = report(&server, relay_problem.subscribe(), count.subscribe()) => {}
-        () = server.wait_for_shutdown() => {}
+        () = server.shutdown.wait_until_closing() => {}
     }
 }
 

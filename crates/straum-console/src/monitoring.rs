@@ -36,8 +36,8 @@ pub(super) fn routes(broker: &LocalBroker, listeners: Option<Vec<ListenerInfo>>)
         .route("/metrics", get(metrics))
 }
 
-/// Reports ready if the broker thread responds and the broker is not stale. A broker that cannot
-/// write is ready: consumers can read from it, and an operator must reach it to free space.
+/// Reports ready if the broker thread responds, and the broker is neither stale nor stopping. A broker
+/// that cannot write is ready: consumers can read from it, and an operator must reach it to free space.
 /// The body names the cause of any problem of the storage.
 async fn handle_readyz(broker: LocalBroker) -> Response {
     let readiness = broker.readiness().await;

@@ -216,7 +216,7 @@ impl ApiCall {
         let response = tokio::select! {
             biased;
             response = pending => response.ok(),
-            () = server.wait_for_shutdown() => None,
+            () = server.shutdown.wait_until_closing() => None,
         };
         let Some(response) = response else { return moved };
         // The response must not wait for its memory: it would keep the members' metadata alive,

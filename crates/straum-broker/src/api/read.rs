@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use kafka_protocol::messages::BrokerId;
 use kafka_protocol::protocol::{Encodable, Request};
 
 use crate::api::call::{ApiCall, CloseConnection, HandlerFuture, RequestContext};
@@ -36,6 +37,14 @@ pub(crate) struct ClusterView<'a> {
     pub(crate) node_id: i32,
     /// The topics that clients with this principal and client id consume in share groups.
     pub(crate) queue_topics: &'a QueueTopics,
+}
+
+impl ClusterView<'_> {
+    /// Returns the broker to which admin clients send their changes. Any broker would do, so it is
+    /// this one until it leaves the cluster.
+    pub(super) fn controller_id(&self) -> BrokerId {
+        BrokerId(self.nodes.first().map_or(self.node_id, |node| node.id))
+    }
 }
 
 /// A request asks for more than the largest response can hold.

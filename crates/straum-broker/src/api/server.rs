@@ -1,7 +1,6 @@
 //! The broker state that all client connections share.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use straum_engine::system;
 use straum_protocol::status::OutboxStatus;
@@ -13,6 +12,7 @@ use crate::api::queues::share_fetch::selection::ProposedAcquisitions;
 use crate::api::queues::share_fetch::sessions::ShareSessions;
 use crate::api::records::fetch::sessions::FetchSessionCache;
 use crate::api::records::remote_prefetch::RemotePrefetcher;
+use crate::api::shutdown::{SHUTDOWN_TIMEOUT, Shutdown};
 use crate::auth::Authenticator;
 use crate::broker::activity::Activity;
 use crate::broker::handle::BrokerHandle;
@@ -20,9 +20,6 @@ use crate::broker::jobs::RequestScope;
 use crate::limits::Limits;
 use crate::logging::LogFilter;
 use crate::metrics::Metrics;
-
-/// How long shutdown waits for clients to read their responses and for the broker to deregister.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The state that all connections share.
 #[derive(Debug)]
@@ -47,11 +44,11 @@ pub struct ServerState {
     pub(crate) outbox: watch::Sender<Option<OutboxStatus>>,
     /// The prefetcher for consumers that are catching up from object storage.
     pub(crate) remote_prefetcher: RemotePrefetcher,
+    /// How far the broker has come with stopping.
+    pub(crate) shutdown: Shutdown,
     pub(super) fetch_sessions: Arc<FetchSessionCache>,
     pub(super) share_sessions: Arc<ShareSessions>,
     pub(super) share_acquisitions: ProposedAcquisitions,
-    is_stopping: watch::Sender<bool>,
-    has_left: watch::Sender<bool>,
 }
 
 impl ServerState {
@@ -71,8 +68,7 @@ impl ServerState {
             log_filter: LogFilter::default(),
             outbox: watch::Sender::new(None),
             remote_prefetcher: RemotePrefetcher::default(),
-            is_stopping: watch::Sender::new(false),
-            has_left: watch::Sender::new(false),
+            shutdown: Shutdown::default(),
         }
     }
 
@@ -88,34 +84,21 @@ impl ServerState {
         request.missing_permissions.log_denials(&request.client, request.api_key, errors);
     }
 
-    /// Resolves when shutdown starts.
-    pub(crate) async fn wait_for_shutdown(&self) {
-        self.is_stopping.subscribe().wait_for(|is_stopping| *is_stopping).await.ok();
-    }
-
-    /// Resolves when the broker has left its cluster, or has given up on that.
-    pub(crate) async fn wait_until_left(&self) {
-        self.has_left.subscribe().wait_for(|has_left| *has_left).await.ok();
-    }
-
-    /// Stops accepting requests. Resolves when all responses are written, the records that share
-    /// consumers hold are released, and the broker has left its cluster, or after eight seconds.
+    /// Stops the broker's service, as the module [`shutdown`](super::shutdown) describes. Resolves
+    /// when all responses are written, the records that share consumers hold are released, and the
+    /// broker has left its cluster, or after [`SHUTDOWN_TIMEOUT`].
     pub async fn shut_down(&self) {
-        self.is_stopping.send_replace(true);
-        let clients = async {
+        let leave = self.shutdown.leave(&self.broker);
+        let clients = timeout(SHUTDOWN_TIMEOUT, async {
+            self.shutdown.release_clients(&self.broker).await;
             self.limits.connections.wait_until_closed().await;
             self.share_sessions.shut_down().await;
-        };
-        let leave = async {
-            let deregistered = timeout(SHUTDOWN_TIMEOUT, self.broker.leave_cluster()).await;
-            self.has_left.send_replace(true);
-            deregistered
-        };
-        let (drained, deregistered) = tokio::join!(timeout(SHUTDOWN_TIMEOUT, clients), leave);
+        });
+        let (has_left, drained) = tokio::join!(leave, clients);
         if drained.is_err() {
             tracing::warn!("shutting down before all clients have read their responses");
         }
-        if !matches!(deregistered, Ok(Ok(()))) {
+        if !has_left {
             tracing::warn!("shutting down without deregistering: storage is slow or unavailable");
         }
     }

@@ -147,11 +147,13 @@ impl Mailbox {
     /// Publishes the node ids of the live brokers, if they have changed.
     pub(super) fn publish_leaders(&self, own_id: i32, peer_ids: BTreeSet<i32>) {
         self.published.send_if_modified(|published| {
-            if published.leaders.as_ref().is_none_or(|leaders| leaders.peer_ids != peer_ids) {
+            let is_new =
+                published.leaders.as_ref().is_none_or(|leaders| leaders.peer_ids != peer_ids);
+            if is_new {
                 let since = Some(Instant::now()).filter(|now| *now >= self.settled_at);
                 published.leaders = Some(Arc::new(LeaderHints { own_id, peer_ids, since }));
             }
-            false
+            is_new
         });
     }
 }
@@ -309,6 +311,14 @@ impl BrokerHandle {
     /// Returns the brokers among which partitions are spread, or `None` if there can be no others.
     pub(crate) fn leaders(&self) -> Option<Arc<LeaderHints>> {
         self.published.borrow().leaders.clone()
+    }
+
+    /// Resolves when the broker knows of no other live broker, or has stopped.
+    pub(crate) async fn wait_until_alone(&self) {
+        let is_alone = |published: &PublishedImage| {
+            published.leaders.as_ref().is_none_or(|leaders| leaders.peer_ids.is_empty())
+        };
+        self.published.clone().wait_for(is_alone).await.ok();
     }
 
     /// Waits until a published image satisfies a predicate.

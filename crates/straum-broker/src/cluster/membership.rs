@@ -446,7 +446,8 @@ impl Membership {
     /// then, no new epoch would release the clients that it has sent to itself. It therefore
     /// advertises a lower epoch than the other brokers do.
     pub(crate) fn advertised_epoch(&self, epoch: &LeaderEpoch) -> i32 {
-        if epoch.covers(self.instance_id) { epoch.get() } else { epoch.get() - 1 }
+        let is_accurate = epoch.covers(self.instance_id) || self.is_leaving();
+        if is_accurate { epoch.get() } else { epoch.get() - 1 }
     }
 
     /// Returns the brokers to exchange entries with: the live brokers that use this bucket, and the
@@ -644,7 +645,8 @@ impl Membership {
     pub(crate) fn is_partition_leader(&self, topic: &Topic, partition: i32, now: Now) -> bool {
         let weight = |address: &BrokerAddress| leader_weight(address.node_id(), topic, partition);
         let own_weight = weight(&self.own_address);
-        self.other_live_brokers(now).all(|(_, address)| weight(address) <= own_weight)
+        !self.is_leaving()
+            && self.other_live_brokers(now).all(|(_, address)| weight(address) <= own_weight)
     }
 
     /// Warns if a live broker has other listener protocols than this broker. Some clients can then
@@ -714,7 +716,7 @@ impl Membership {
     }
 
     /// Returns the live brokers as advertised on a listener, this one first. Brokers without such a
-    /// listener are omitted.
+    /// listener are omitted. So is this broker while it leaves, unless it is the only one.
     pub fn live_nodes(&self, now: Now, listener: usize) -> Vec<Node> {
         // Clients of a killed broker ask for metadata at once, before its eviction is applied.
         let is_killed = |id| self.detector.is_refusing(id) && self.has_failed(id, now);
@@ -725,6 +727,9 @@ impl Membership {
             all.filter_map(|address| self.advertise(address, listener)).collect();
         let mut ids = HashSet::new();
         nodes.retain(|node| ids.insert(node.id)); // A restarted broker briefly appears twice.
+        if self.is_leaving() && nodes.len() > 1 {
+            nodes.remove(0);
+        }
         nodes
     }
 }

@@ -69,15 +69,16 @@ pub async fn serve(
             account,
             queue: &queue,
             is_peer,
+            client: Some(server.shutdown.track_client()),
             produce_barrier: None,
         };
         let mut reader = RequestReader::new(input, dispatcher);
         // A connection from another broker stays open until this broker has left the cluster. The
         // last writes need that broker, which would also mistake a closed connection for a failure.
         let shutdown = async {
-            server.wait_for_shutdown().await;
+            server.shutdown.wait_until_closing().await;
             if is_peer.load(Ordering::Relaxed) {
-                server.wait_until_left().await;
+                server.shutdown.wait_until_left().await;
             }
         };
         let (read, is_disconnected) = tokio::select! {

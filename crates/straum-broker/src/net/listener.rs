@@ -71,7 +71,7 @@ pub async fn accept_connections(
     loop {
         let accepted = tokio::select! {
             accepted = socket.accept() => accepted,
-            () = server.wait_for_shutdown() => return,
+            () = server.shutdown.wait_until_closing() => return,
         };
         match accepted {
             Ok((stream, peer)) => spawn_connection(&server, stream, peer, &listener),
@@ -157,7 +157,7 @@ fn spawn_connection(
             if let Some(queued) = queued {
                 let slot = tokio::select! {
                     slot = server.auth.unauthenticated.acquire(&connection) => slot,
-                    () = server.wait_for_shutdown() => return Ok(()),
+                    () = server.shutdown.wait_until_closing() => return Ok(()),
                 };
                 drop(queued);
                 admission = admit(&server, &connection, Some(slot));
@@ -242,7 +242,7 @@ async fn serve_connection(
     // Otherwise reconnecting would evade any quota.
     tokio::select! {
         () = sleep_until(muted_until) => {}
-        () = server.wait_for_shutdown() => {}
+        () = server.shutdown.wait_until_closing() => {}
     }
     result
 }

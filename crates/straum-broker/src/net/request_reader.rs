@@ -20,6 +20,7 @@ use crate::api::call::{CloseConnection, LENGTH_PREFIX_BYTES};
 use crate::api::records::produce::pieces::PIECE_BYTES;
 use crate::api::server::ServerState;
 use crate::api::session::Session;
+use crate::api::shutdown::ConnectedClient;
 use crate::api::{self, RequestFrame};
 use crate::limits::allotments::MAX_REQUEST_BYTES;
 use crate::limits::memory::{Account, Charge, PoolKind};
@@ -85,6 +86,8 @@ pub(super) struct Dispatcher<'a> {
     pub(super) queue: &'a mpsc::Sender<Box<PendingRequest>>,
     /// Set once the client has turned out to be another broker.
     pub(super) is_peer: &'a AtomicBool,
+    /// Dropped at that point, because a stopping broker does not wait for other brokers to leave.
+    pub(super) client: Option<ConnectedClient>,
     /// The completion of the last request that the next `Produce` must not overtake.
     pub(super) produce_barrier: Option<oneshot::Receiver<()>>,
 }
@@ -314,6 +317,7 @@ impl Dispatcher<'_> {
     async fn dispatch(&mut self, frame: RequestFrame) -> Result<Status, ConnectionError> {
         let dispatched = api::dispatch(frame, self.server, self.session).await?;
         self.is_peer.store(self.session.peer.is_some(), Ordering::Relaxed);
+        self.client.take_if(|_| self.session.peer.is_some());
         let Some(request) = dispatched else { return Ok(Status::Ended) };
 
         let (completed, barrier) =

@@ -12,6 +12,7 @@ use std::{env, fs};
 use clap::CommandFactory;
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 use straum::cli::Command;
+use straum_broker::api::shutdown::SHUTDOWN_TIMEOUT;
 use straum_broker::metadata::config_defs::{CONFIG_DEFS, ConfigDef, ConfigEffect};
 use straum_broker::metrics::Metrics;
 use tempfile::TempDir;
@@ -304,4 +305,18 @@ fn documented_serve_commands_parse() {
         }
     }
     assert!(count >= 6, "found only {count} commands");
+}
+
+#[test]
+fn deployments_give_a_broker_the_time_to_stop() {
+    for (path, setting) in [
+        ("deploy/helm/straum/templates/statefulset.yaml", "terminationGracePeriodSeconds: "),
+        ("deploy/compose.yaml", "stop_grace_period: "),
+        ("deploy/straum.service", "TimeoutStopSec="),
+    ] {
+        let text = fs::read_to_string(repository_root().join(path)).unwrap();
+        let (_, value) = text.split_once(setting).unwrap();
+        let digits: String = value.chars().take_while(char::is_ascii_digit).collect();
+        assert!(digits.parse::<u64>().unwrap() > SHUTDOWN_TIMEOUT.as_secs(), "{path}");
+    }
 }

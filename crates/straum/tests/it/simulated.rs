@@ -11,6 +11,7 @@ mod load;
 pub(crate) mod member;
 mod random;
 mod scenarios;
+mod shutdown;
 mod upgrade;
 pub(crate) mod zombie;
 

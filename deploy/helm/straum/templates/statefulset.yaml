@@ -26,6 +26,8 @@ spec:
       automountServiceAccountToken: false
       # A service named straum-server would add variables that the broker rejects as unknown options.
       enableServiceLinks: false
+      # A stopping broker takes up to 8 seconds to send its clients to the other brokers.
+      terminationGracePeriodSeconds: 30
       securityContext: {{- toYaml .Values.podSecurityContext | nindent 8 }}
       {{- range $key := list "imagePullSecrets" "priorityClassName" "nodeSelector" "tolerations" "affinity" "topologySpreadConstraints" }}
       {{- with get $.Values $key }}

@@ -32,7 +32,7 @@ pub(crate) fn handle(
         let broker = DescribeClusterBroker::default().with_broker_id(BrokerId(node.id));
         broker.with_host(node.host).with_port(node.port).with_rack(node.rack)
     });
-    let response = response.with_controller_id(BrokerId(view.node_id));
+    let response = response.with_controller_id(view.controller_id());
     let response = response.with_brokers(nodes.collect());
     if request.include_cluster_authorized_operations {
         response.with_cluster_authorized_operations(

@@ -524,7 +524,9 @@ impl<'a> Exchange<'a> {
         if self.request.partitions.values().any(Vec::is_empty) {
             self.initialize().await?;
         }
-        self.redirect_if_misdirected().await?;
+        if call.server.shutdown.is_redirecting() || self.is_misdirected().await? {
+            self.redirect();
+        }
 
         let image = call.server.broker.image();
         let settings = image.group_settings(&self.request.group).share;
@@ -552,21 +554,22 @@ impl<'a> Exchange<'a> {
         Ok(())
     }
 
-    /// Fails all partitions if the client should fetch them from its home broker. Its
-    /// acknowledgements are written anyway.
-    async fn redirect_if_misdirected(&mut self) -> Result<(), CloseConnection> {
+    /// Returns whether the client should fetch its partitions from its home broker instead.
+    async fn is_misdirected(&self) -> Result<bool, CloseConnection> {
         if self.partitions.is_empty() || !self.session.may_be_redirected() {
-            return Ok(());
+            return Ok(false);
         }
         let is_refused = Box::pin(home_broker::is_misdirected(self.call, &self.partitions)).await?;
         self.session.record_route(is_refused);
-        if !is_refused {
-            return Ok(());
-        }
+        Ok(is_refused)
+    }
+
+    /// Fails all partitions, so that the client looks up their leaders. Its acknowledgements are
+    /// written anyway: it would not repeat them, and their records would be delivered again.
+    fn redirect(&mut self) {
         for id in mem::take(&mut self.partitions) {
             self.partition(id).fetch_error_code = ResponseError::NotLeaderOrFollower.code();
         }
-        Ok(())
     }
 
     fn fail_acknowledgement(&mut self, id: PartitionId, error: ResponseError) {
@@ -630,7 +633,7 @@ impl<'a> Exchange<'a> {
         tokio::select! {
             result = event => result.is_ok(),
             () = self.call.context.connection_state.disconnected.wait() => false,
-            () = self.call.server.wait_for_shutdown() => false,
+            () = self.call.server.shutdown.wait_until_fetches_end() => false,
         }
     }
 

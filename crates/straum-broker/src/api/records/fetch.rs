@@ -264,7 +264,7 @@ async fn wait_for_records(call: &ApiCall, delayed: &DelayedFetch, deadline: Inst
         // deadline, so the clock decides.
         _ = timeout_at(deadline, delayed.wait()) => Instant::now() < deadline,
         () = call.scope.memory.account().wait_until_starving_requests() => false,
-        () = call.server.wait_for_shutdown() => false,
+        () = call.server.shutdown.wait_until_fetches_end() => false,
     }
 }
 
@@ -367,11 +367,12 @@ impl<'a> Planner<'a> {
         requested: &FetchPartition,
         nodes: &[Node],
     ) -> PartitionFetchResult<TransactionalReadPlan> {
-        let Fetch { request, moved, .. } = self.fetch;
+        let Fetch { request, moved, server, .. } = self.fetch;
         let is_read_committed = request.isolation_level == READ_COMMITTED;
         let index = requested.partition;
         let log = topic.and_then(|topic| {
-            if moved.as_ref().is_some_and(|moved| moved.contains(&(topic.id, index))) {
+            let has_moved = moved.as_ref().is_some_and(|moved| moved.contains(&(topic.id, index)));
+            if has_moved || server.shutdown.is_redirecting() {
                 return Err(ResponseError::NotLeaderOrFollower);
             }
             topic.log_name(index).ok_or(ResponseError::UnknownTopicOrPartition)

@@ -346,7 +346,12 @@ fn propose_round(
     request: &ProduceRequest,
     Round { mut topics, permissions_version, .. }: Round,
 ) -> impl Iterator<Item = impl Future<Output = Written> + Unpin + use<>> + use<> {
-    redirect_idempotent_batches(call, &mut topics);
+    // With `acks=0`, a producer would never learn of a rejection, and the batch would be lost.
+    if call.server.shutdown.is_redirecting() && request.acks != 0 {
+        redirect_all_batches(&mut topics);
+    } else {
+        redirect_idempotent_batches(call, &mut topics);
+    }
     let diskless: Vec<_> = topics.extract_if(.., |topic| is_diskless(&topic.partitions)).collect();
     let propose = |mut topics: Vec<TopicAppends>, is_diskless| {
         let partitions = topics.iter().flat_map(|topic| &topic.partitions);
@@ -386,6 +391,14 @@ fn is_diskless(partitions: &[PartitionAppend]) -> bool {
     partitions
         .iter()
         .any(|partition| partition.admitted.as_ref().is_ok_and(|batch| batch.is_diskless))
+}
+
+/// Rejects the admitted batches, because this broker has left the cluster.
+fn redirect_all_batches(topics: &mut [TopicAppends]) {
+    let appends = topics.iter_mut().flat_map(|topic| &mut topic.partitions);
+    for append in appends.filter(|append| append.admitted.is_ok()) {
+        append.admitted = Err(ResponseError::NotLeaderOrFollower.into());
+    }
 }
 
 /// Rejects the idempotent batches that should go to a new broker. Other batches are not redirected:

@@ -81,7 +81,7 @@ fn needs_barrier(call: &ApiCall, request: &MetadataRequest, image: &MetadataImag
 }
 
 fn build_response(
-    view @ ClusterView { image, nodes, node_id, .. }: &ClusterView<'_>,
+    view @ ClusterView { image, nodes, .. }: &ClusterView<'_>,
     context: &RequestContext,
     request: &MetadataRequest,
     creation_errors: &HashMap<TopicName, ResponseError>,
@@ -134,7 +134,7 @@ fn build_response(
     Ok(MetadataResponse::default()
         .with_brokers(brokers.collect())
         .with_cluster_id(image.cluster_id().map(to_wire_string))
-        .with_controller_id(BrokerId(*node_id))
+        .with_controller_id(view.controller_id())
         .with_topics(topics)
         .with_cluster_authorized_operations(operations))
 }

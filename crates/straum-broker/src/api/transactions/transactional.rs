@@ -28,6 +28,9 @@ pub(crate) async fn propose_transaction_write<E: From<ResponseError> + Send + 's
     supports_producer_fenced: bool,
     build: impl FnOnce(&Broker, &RequestContext) -> Result<WriteBatch, E> + Send + 'static,
 ) -> Result<Result<Outcome, E>, CloseConnection> {
+    if call.server.shutdown.is_redirecting() {
+        return Ok(Err(ResponseError::NotCoordinator.into()));
+    }
     let context = call.context.clone();
     let proposed = call.server.broker.propose_with(move |broker| match build(broker, &context) {
         Ok(batch) => (batch, Ok(())),

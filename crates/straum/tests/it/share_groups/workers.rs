@@ -135,6 +135,26 @@ fn session_without_a_connection_ends_with_its_broker() {
 }
 
 #[test]
+fn stopping_broker_takes_acknowledgements_and_sends_the_worker_away() {
+    let mut simulation = Simulation::start_balanced(2);
+    let servers = [1, 2].map(|port| simulation.server(port));
+    simulation.wait_for(async move {
+        let mut queue = Queue::create(&servers, 1).await;
+        let mut worker = queue.consumer(1, "a").await;
+        assert_eq!(worker.poll().await, [(0, 0, 1)]);
+        queue.produce(1).await;
+        let stopping = Arc::clone(&worker.server);
+        tokio::spawn(async move { stopping.shut_down().await });
+        sleep(Duration::from_secs(3)).await;
+
+        let response = worker.long_poll(&[(0, 0, ACCEPT)]).await;
+        assert_eq!(partition(&response).acknowledge_error_code, 0);
+        assert_eq!(partition(&response).error_code, NotLeaderOrFollower.code());
+        assert_eq!(queue.consumer(0, "a").await.poll().await, [(1, 1, 1)]);
+    });
+}
+
+#[test]
 fn one_batch_of_jobs_reaches_all_idle_workers() {
     let mut simulation = Simulation::start_balanced(2);
     let servers = [1, 2].map(|port| simulation.server(port));

@@ -1,0 +1,121 @@
+//! The planned stop of a broker, which Kafka calls a controlled shutdown. Several libraries take
+//! half a minute to recover from a closed connection, but follow an error at once. A broker therefore
+//! sends its clients to the other brokers before it closes their connections.
+//!
+//! ```text
+//! requested      left                            closing                 exit
+//!     ├─ handover ─┼─ clients are redirected ────────┼─ last responses ────┤
+//!     0 s          at most 2 s                       at most 6 s           at most 8 s
+//! ```
+//!
+//! 1. The broker is no longer ready, and omits itself from `Metadata`. It hands its groups over, and
+//!    deregisters, which moves its partitions. Meanwhile it serves all requests.
+//! 2. It rejects records with `NOT_LEADER_OR_FOLLOWER`, and groups and transactions with
+//!    `NOT_COORDINATOR`. It still accepts connections, tells clients where to go, and writes the
+//!    acknowledgements of share consumers.
+//! 3. It stops reading requests, and writes its remaining responses.
+//!
+//! The third step starts at once if there is no client to redirect or no broker to redirect it to,
+//! or if the handover fails or is late.
+
+use std::future::pending;
+use std::time::Duration;
+
+use tokio::sync::{SetOnce, watch};
+use tokio::time::{sleep, timeout};
+
+use crate::broker::handle::BrokerHandle;
+
+/// How long connections stay open for a handover that has not completed. The storage is then slow or
+/// unavailable, and the requests in flight need the remaining time.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long connections stay open at most. Consumers with default settings contact their coordinator
+/// at least every five seconds, so each of them is redirected in this time.
+const REDIRECTION_TIME: Duration = Duration::from_secs(6);
+
+/// How long the whole shutdown takes at most. Docker kills a container after ten seconds by default.
+pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The progress of a broker's shutdown. No step is ever undone.
+#[derive(Debug, Default)]
+pub(crate) struct Shutdown {
+    requested: SetOnce<()>,
+    /// Whether the broker has deregistered, once it has done so or has given up.
+    left: SetOnce<bool>,
+    redirecting: SetOnce<()>,
+    closing: SetOnce<()>,
+    /// Has a receiver for each connection that is not known to come from another broker.
+    clients: watch::Sender<()>,
+}
+
+/// Keeps a stopping broker redirecting its clients, for as long as this client is connected.
+#[derive(Debug)]
+pub(crate) struct ConnectedClient {
+    _receiver: watch::Receiver<()>,
+}
+
+impl Shutdown {
+    /// Counts a client as connected until the result is dropped.
+    pub(crate) fn track_client(&self) -> ConnectedClient {
+        ConnectedClient { _receiver: self.clients.subscribe() }
+    }
+
+    /// Returns whether the broker has been asked to stop.
+    pub(crate) fn is_requested(&self) -> bool {
+        self.requested.initialized()
+    }
+
+    /// Returns whether requests are sent to the other brokers. It never returns `false` again, so
+    /// no record batch can overtake one that was rejected, even without idempotence.
+    pub(crate) fn is_redirecting(&self) -> bool {
+        self.redirecting.initialized()
+    }
+
+    /// Resolves when a request must stop waiting for records.
+    pub(crate) async fn wait_until_fetches_end(&self) {
+        tokio::select! {
+            _ = self.redirecting.wait() => {}
+            _ = self.closing.wait() => {}
+        }
+    }
+
+    /// Resolves when the broker stops accepting connections and reading requests.
+    pub(crate) async fn wait_until_closing(&self) {
+        self.closing.wait().await;
+    }
+
+    /// Resolves when the broker has left its cluster, or has given up on that.
+    pub(crate) async fn wait_until_left(&self) {
+        self.left.wait().await;
+    }
+
+    /// Hands over the broker's groups and deregisters it. Returns whether that has succeeded.
+    pub(super) async fn leave(&self, broker: &BrokerHandle) -> bool {
+        self.requested.set(()).ok();
+        let has_left =
+            matches!(timeout(SHUTDOWN_TIMEOUT, broker.leave_cluster()).await, Ok(Ok(())));
+        self.left.set(has_left).ok();
+        has_left
+    }
+
+    /// Redirects the clients once the broker has [left](Self::leave), and then starts to close
+    /// their connections.
+    pub(super) async fn release_clients(&self, broker: &BrokerHandle) {
+        let redirect = async {
+            if timeout(HANDOVER_TIMEOUT, self.left.wait()).await == Ok(&true) {
+                tracing::info!("left the cluster; sending clients to the other brokers");
+                self.redirecting.set(()).ok();
+                pending::<()>().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = broker.wait_until_alone() => {}
+            () = self.clients.closed() => {}
+            () = sleep(REDIRECTION_TIME) => {}
+            () = redirect => {}
+        }
+        self.closing.set(()).ok();
+    }
+}

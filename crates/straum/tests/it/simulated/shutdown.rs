@@ -1,0 +1,167 @@
+//! A broker that is asked to stop sends its clients to the other brokers first.
+
+use std::time::Duration;
+
+use kafka_protocol::error::ResponseError::{NotCoordinator, NotLeaderOrFollower};
+use kafka_protocol::messages::ProduceRequest;
+use straum_broker::api::shutdown::SHUTDOWN_TIMEOUT;
+use straum_broker::broker::Broker;
+use straum_broker::local::{LocalBroker, Readiness};
+use tokio::time::sleep;
+
+use super::load::request;
+use super::{GROUPS, Simulation};
+use crate::common::{Client, TxnProducer, encode_frame, fetch_request};
+
+/// Longer than a handover takes.
+const MOMENT: Duration = Duration::from_secs(1);
+
+/// The longest interval between the heartbeats of a consumer with default settings.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Returns a client of broker 1, which has created the topic `t`.
+fn connect(simulation: &mut Simulation) -> Client {
+    let mut client = simulation.client(1);
+    simulation.wait_for(async move {
+        client.create_topic("t", 1, &[]).await;
+        client
+    })
+}
+
+/// Stops a broker, and returns how long that has taken on the simulated clock.
+fn time_stop(simulation: &mut Simulation, port: u16) -> Duration {
+    let started_ms = simulation.now().elapsed_ms;
+    simulation.stop(port);
+    Duration::from_millis(simulation.now().elapsed_ms - started_ms)
+}
+
+async fn produce(client: &mut Client, request: &ProduceRequest) -> i16 {
+    client.call(request, 9).await.responses[0].partition_responses[0].error_code
+}
+
+#[test]
+fn idle_clients_learn_where_to_go_before_their_connections_close() {
+    Simulation::run_on_each_journal(3, |simulation| {
+        let mut client = connect(simulation);
+        let id = simulation.read_broker_state(1, Broker::node_id);
+        let shard = simulation.coordinators(1).iter().position(|port| *port == 1).unwrap();
+        let group = &GROUPS[shard];
+        let local = LocalBroker::new(simulation.server(1));
+
+        let told = simulation.runtime.spawn(async move {
+            sleep(HEARTBEAT_INTERVAL).await;
+            assert_eq!(local.readiness().await, Readiness::Stopping);
+            assert_eq!(client.commit_offset(group, 1).await, NotCoordinator.code());
+            assert!([2, 3].contains(&client.find_coordinator(group).await.port));
+            assert_eq!(produce(&mut client, &request("t", "a")).await, NotLeaderOrFollower.code());
+            assert_eq!(client.fetch("t", 0).await.error_code, NotLeaderOrFollower.code());
+
+            let metadata = client.metadata("t", false).await;
+            assert!(metadata.brokers.iter().all(|broker| broker.node_id != id));
+            assert_ne!(metadata.controller_id, id);
+            assert_ne!(metadata.topics[0].partitions[0].leader_id, id);
+            assert_eq!(client.receive().await, None);
+        });
+        assert!(time_stop(simulation, 1) < SHUTDOWN_TIMEOUT);
+        simulation.wait_for(told).unwrap();
+    });
+}
+
+#[test]
+fn waiting_fetch_is_redirected_at_once() {
+    let simulation = &mut Simulation::start_balanced(2);
+    let mut client = connect(simulation);
+    let fetched = simulation.runtime.spawn(async move {
+        let request = fetch_request("t", &[0], 0).with_min_bytes(1).with_max_wait_ms(30_000);
+        client.call(&request, 12).await.responses[0].partitions[0].error_code
+    });
+    simulation.advance(MOMENT);
+    assert!(time_stop(simulation, 1) < MOMENT, "the broker stops once its client has gone");
+    assert_eq!(simulation.wait_for(fetched).unwrap(), NotLeaderOrFollower.code());
+}
+
+#[test]
+fn transaction_continues_at_another_broker() {
+    let simulation = &mut Simulation::start_balanced(2);
+    let mut first = connect(simulation);
+    let mut second = simulation.client(2);
+    let server = simulation.server(1);
+    simulation.wait_for(async move {
+        let mut producer = TxnProducer::new(&mut first, "id", 1).await;
+        producer.send(&mut first, "t", "a").await;
+        tokio::spawn(async move { server.shut_down().await });
+        sleep(MOMENT).await;
+        assert_eq!(producer.end_txn(&mut first, true).await, NotCoordinator.code());
+        assert_eq!(producer.end_txn(&mut second, true).await, 0);
+        assert_eq!(second.read_committed("t").await, ["a"]);
+    });
+}
+
+/// The producer retries the rejected batches elsewhere, so none may be stored after the first of them.
+#[test]
+fn exactly_the_batches_before_the_first_rejection_are_stored() {
+    let simulation = &mut Simulation::start_balanced(2);
+    let mut client = connect(simulation);
+    let produced = simulation.runtime.spawn(async move {
+        let mut codes = Vec::new();
+        while let Some(response) = client.try_call(&request("t", "a"), 9).await {
+            codes.push(response.responses[0].partition_responses[0].error_code);
+            sleep(Duration::from_millis(20)).await;
+        }
+        codes
+    });
+    simulation.advance(MOMENT);
+    simulation.stop(1);
+
+    let mut codes = simulation.wait_for(produced).unwrap();
+    let acknowledged = codes.iter().take_while(|code| **code == 0).count();
+    codes.dedup();
+    assert_eq!(codes, [0, NotLeaderOrFollower.code()]);
+    let mut reader = simulation.client(2);
+    let stored = simulation.wait_for(async move { reader.end_offsets("t").await.high_watermark });
+    assert_eq!(usize::try_from(stored), Ok(acknowledged));
+}
+
+#[test]
+fn batch_without_acknowledgement_is_still_stored() {
+    let simulation = &mut Simulation::start_balanced(2);
+    let mut client = connect(simulation);
+    simulation.runtime.spawn(async move {
+        sleep(MOMENT).await;
+        client.send(&encode_frame(&request("t", "a").with_acks(0), 9, 0)).await;
+        client.receive().await
+    });
+    simulation.stop(1);
+    let mut reader = simulation.client(2);
+    assert_eq!(simulation.wait_for(async move { reader.end_offsets("t").await.high_watermark }), 1);
+}
+
+#[test]
+fn broker_without_clients_and_the_last_broker_stop_at_once() {
+    Simulation::run_on_each_journal(2, |simulation| {
+        let _client = connect(simulation);
+        assert!(time_stop(simulation, 2) < MOMENT);
+        simulation.read_broker_state(1, |_| ()); // Broker 1 learns of that.
+        assert!(time_stop(simulation, 1) < MOMENT);
+    });
+}
+
+#[test]
+fn brokers_that_stop_together_do_not_wait_for_each_other() {
+    let simulation = &mut Simulation::start_balanced(2);
+    let _clients = [1, 2].map(|port| simulation.client(port));
+    let other = simulation.server(2);
+    simulation.runtime.spawn(async move { other.shut_down().await });
+    assert!(time_stop(simulation, 1) < HEARTBEAT_INTERVAL);
+}
+
+#[test]
+fn broker_without_its_storage_closes_its_connections_early() {
+    let simulation = &mut Simulation::start_balanced(2);
+    let mut client = connect(simulation);
+    simulation.set_store_unreachable(1, true);
+    let server = simulation.server(1);
+    simulation.runtime.spawn(async move { server.shut_down().await });
+    let closed = simulation.runtime.spawn(async move { client.receive().await });
+    assert!(simulation.advance_until(|_| closed.is_finished()) < HEARTBEAT_INTERVAL);
+}
