@@ -72,12 +72,9 @@ impl Shutdown {
         self.redirecting.initialized()
     }
 
-    /// Resolves when a request must stop waiting for records.
-    pub(crate) async fn wait_until_fetches_end(&self) {
-        tokio::select! {
-            _ = self.redirecting.wait() => {}
-            _ = self.closing.wait() => {}
-        }
+    /// Resolves when the broker starts to redirect requests. A shutdown may skip that step.
+    pub(crate) async fn wait_until_redirecting(&self) {
+        self.redirecting.wait().await;
     }
 
     /// Resolves when the broker stops accepting connections and reading requests.

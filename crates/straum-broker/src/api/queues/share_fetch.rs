@@ -633,7 +633,8 @@ impl<'a> Exchange<'a> {
         tokio::select! {
             result = event => result.is_ok(),
             () = self.call.context.connection_state.disconnected.wait() => false,
-            () = self.call.server.shutdown.wait_until_fetches_end() => false,
+            () = self.call.server.shutdown.wait_until_redirecting() => false,
+            () = self.call.server.shutdown.wait_until_closing() => false,
         }
     }
 

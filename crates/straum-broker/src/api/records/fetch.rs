@@ -47,6 +47,9 @@ use crate::metrics::TopicTraffic;
 /// The first version with fetch sessions (KIP-227).
 const FIRST_VERSION_WITH_SESSIONS: i16 = 7;
 
+/// The first version with varints for lengths, and with tagged fields (KIP-482).
+const FIRST_FLEXIBLE_VERSION: i16 = 12;
+
 /// The first version without a replica id (KIP-903).
 const FIRST_VERSION_WITHOUT_REPLICA_ID: i16 = 15;
 
@@ -258,24 +261,40 @@ fn drop_repeated_partitions(request: &mut FetchRequest) {
 
 /// Waits until enough records are durable. Returns `false` if the request must not wait any longer.
 async fn wait_for_records(call: &ApiCall, delayed: &DelayedFetch, deadline: Instant) -> bool {
+    let shutdown = &call.server.shutdown;
     tokio::select! {
         biased;
         // If the fetch was woken while it was planned, `timeout_at` succeeds even after the
         // deadline, so the clock decides.
         _ = timeout_at(deadline, delayed.wait()) => Instant::now() < deadline,
         () = call.scope.memory.account().wait_until_starving_requests() => false,
-        () = call.server.shutdown.wait_until_fetches_end() => false,
+        () = shutdown.wait_until_redirecting(), if is_redirected_at_shutdown(&call.context) => false,
+        () = shutdown.wait_until_closing() => false,
     }
 }
 
+/// Returns whether a stopping broker redirects this consumer, instead of serving it until the end.
+///
+/// `@platformatic/kafka` crashes at `NOT_LEADER_OR_FOLLOWER`, but moves by itself in time, because it
+/// refreshes its metadata every five seconds. It is recognized by sending a flexible version on a
+/// connection that has named no library.
+fn is_redirected_at_shutdown(context: &RequestContext) -> bool {
+    context.connection_state.library.get().is_some() || context.version < FIRST_FLEXIBLE_VERSION
+}
+
 /// Returns the partitions that should be read from a new broker. A consumer with a rack chooses by
-/// rack instead.
+/// rack instead. A consumer that names no library moves at its next metadata refresh, because it may
+/// be `KafkaJS`, which would first pause its whole group for a rebalance.
 fn find_moved_partitions(
     call: &ApiCall,
     image: &MetadataImage,
     request: &FetchRequest,
 ) -> Option<MovedPartitions> {
-    let leaders = call.server.broker.leaders().filter(|_| request.rack_id.is_empty())?;
+    let has_library = call.context.connection_state.library.get().is_some();
+    if !has_library || !request.rack_id.is_empty() {
+        return None;
+    }
+    let leaders = call.server.broker.leaders()?;
     let authorizer = call.context.authorizer(image);
     let topics = request.topics.iter().filter_map(|requested| {
         let topic = find_topic(&authorizer, requested, call.context.version).ok()?;
@@ -367,12 +386,13 @@ impl<'a> Planner<'a> {
         requested: &FetchPartition,
         nodes: &[Node],
     ) -> PartitionFetchResult<TransactionalReadPlan> {
-        let Fetch { request, moved, server, .. } = self.fetch;
+        let Fetch { request, context, moved, server } = self.fetch;
         let is_read_committed = request.isolation_level == READ_COMMITTED;
         let index = requested.partition;
         let log = topic.and_then(|topic| {
             let has_moved = moved.as_ref().is_some_and(|moved| moved.contains(&(topic.id, index)));
-            if has_moved || server.shutdown.is_redirecting() {
+            let has_left = server.shutdown.is_redirecting() && is_redirected_at_shutdown(context);
+            if has_moved || has_left {
                 return Err(ResponseError::NotLeaderOrFollower);
             }
             topic.log_name(index).ok_or(ResponseError::UnknownTopicOrPartition)

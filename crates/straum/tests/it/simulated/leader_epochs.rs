@@ -1,4 +1,4 @@
-//! The leader epoch, as clients that rely on it see it.
+//! How clients follow a change of leaders: the leader epoch, and the redirection to a new broker.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,11 +10,12 @@ use kafka_protocol::messages::offset_for_leader_epoch_request::{
 use kafka_protocol::messages::{BrokerId, OffsetForLeaderEpochRequest};
 use straum_broker::broker::{Broker, BrokerOptions};
 use straum_broker::metadata::cluster_version::{ClusterVersion, SupportedVersions};
+use tokio::time::sleep;
 
 use super::{Simulation, broker_options};
 use crate::common::{
-    Client, LATEST_TIMESTAMP, fetch_request, in_memory_server, list_offsets_request,
-    metadata_request, topic_name, update_feature_request,
+    Client, LATEST_TIMESTAMP, api_versions_request, fetch_request, in_memory_server,
+    list_offsets_request, metadata_request, topic_name, update_feature_request,
 };
 
 /// So many partitions that each broker leads some.
@@ -100,6 +101,31 @@ fn client_leaves_a_broker_that_fails_before_it_has_registered() {
 
     simulation.kill(port);
     assert_eq!(client.refresh(simulation, 1), node_ids(simulation, &[1, 2]));
+}
+
+#[test]
+fn consumer_is_sent_to_a_new_broker_only_if_that_does_it_no_harm() {
+    let simulation = &mut Simulation::start_balanced(1);
+    create_topic(simulation);
+    simulation.advance(EVICTION_TIME); // Nobody is redirected while a cluster forms.
+    for (library, is_redirected) in [(Some("librdkafka"), true), (None, false)] {
+        let mut client = simulation.client(1);
+        let fetched = simulation.runtime.spawn(async move {
+            if let Some(library) = library {
+                client.call(&api_versions_request(library, "1"), 3).await;
+            }
+            let all: Vec<_> = (0..PARTITIONS).collect();
+            let fetch = fetch_request("t", &all, 0);
+            client.call(&fetch, 12).await;
+            sleep(EVICTION_TIME).await;
+            client.call(&fetch, 12).await.responses.remove(0).partitions
+        });
+        simulation.advance(Duration::from_secs(1));
+        simulation.start_broker();
+        let partitions = simulation.wait_for(fetched).unwrap();
+        let has_error = partitions.iter().any(|partition| partition.error_code != 0);
+        assert_eq!(has_error, is_redirected, "{library:?}");
+    }
 }
 
 /// Each new epoch makes consumers validate their positions.

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use super::load::request;
 use super::{GROUPS, Simulation};
-use crate::common::{Client, TxnProducer, encode_frame, fetch_request};
+use crate::common::{Client, TxnProducer, api_versions_request, encode_frame, fetch_request};
 
 /// Longer than a handover takes.
 const MOMENT: Duration = Duration::from_secs(1);
@@ -26,6 +26,12 @@ fn connect(simulation: &mut Simulation) -> Client {
         client.create_topic("t", 1, &[]).await;
         client
     })
+}
+
+/// Asks a broker to stop, without waiting for that.
+fn begin_stop(simulation: &Simulation, port: u16) {
+    let server = simulation.server(port);
+    simulation.runtime.spawn(async move { server.shut_down().await });
 }
 
 /// Stops a broker, and returns how long that has taken on the simulated clock.
@@ -72,12 +78,28 @@ fn waiting_fetch_is_redirected_at_once() {
     let simulation = &mut Simulation::start_balanced(2);
     let mut client = connect(simulation);
     let fetched = simulation.runtime.spawn(async move {
+        client.call(&api_versions_request("librdkafka", "2"), 3).await;
         let request = fetch_request("t", &[0], 0).with_min_bytes(1).with_max_wait_ms(30_000);
         client.call(&request, 12).await.responses[0].partitions[0].error_code
     });
     simulation.advance(MOMENT);
     assert!(time_stop(simulation, 1) < MOMENT, "the broker stops once its client has gone");
     assert_eq!(simulation.wait_for(fetched).unwrap(), NotLeaderOrFollower.code());
+}
+
+/// `@platformatic/kafka` fetches on connections on which it sends no `ApiVersions`.
+#[test]
+fn consumer_that_would_crash_at_a_redirection_is_served_until_the_end() {
+    let simulation = &mut Simulation::start_balanced(2);
+    let mut client = connect(simulation);
+    let fetched = simulation.runtime.spawn(async move {
+        let request = fetch_request("t", &[0], 0).with_min_bytes(1).with_max_wait_ms(30_000);
+        client.call(&request, 12).await.responses[0].partitions[0].error_code
+    });
+    simulation.advance(MOMENT);
+    begin_stop(simulation, 1);
+    assert!(simulation.advance_until(|_| fetched.is_finished()) > HEARTBEAT_INTERVAL);
+    assert_eq!(simulation.wait_for(fetched).unwrap(), 0);
 }
 
 #[test]
@@ -150,8 +172,7 @@ fn broker_without_clients_and_the_last_broker_stop_at_once() {
 fn brokers_that_stop_together_do_not_wait_for_each_other() {
     let simulation = &mut Simulation::start_balanced(2);
     let _clients = [1, 2].map(|port| simulation.client(port));
-    let other = simulation.server(2);
-    simulation.runtime.spawn(async move { other.shut_down().await });
+    begin_stop(simulation, 2);
     assert!(time_stop(simulation, 1) < HEARTBEAT_INTERVAL);
 }
 
@@ -160,8 +181,7 @@ fn broker_without_its_storage_closes_its_connections_early() {
     let simulation = &mut Simulation::start_balanced(2);
     let mut client = connect(simulation);
     simulation.set_store_unreachable(1, true);
-    let server = simulation.server(1);
-    simulation.runtime.spawn(async move { server.shut_down().await });
+    begin_stop(simulation, 1);
     let closed = simulation.runtime.spawn(async move { client.receive().await });
     assert!(simulation.advance_until(|_| closed.is_finished()) < HEARTBEAT_INTERVAL);
 }

@@ -9,8 +9,8 @@ use straum_engine::{LocatedPart, LocatedPayloads, Payload, PayloadsIter, SharedB
 use straum_protocol::batch;
 
 use super::{
-    FIRST_VERSION_WITH_SESSIONS, FIRST_VERSION_WITH_TOPIC_IDS, PartitionFetchResult,
-    TopicFetchResult,
+    FIRST_FLEXIBLE_VERSION, FIRST_VERSION_WITH_SESSIONS, FIRST_VERSION_WITH_TOPIC_IDS,
+    PartitionFetchResult, TopicFetchResult,
 };
 use crate::api::call::{FramePart, ResponseFramer, ResponseResult};
 use crate::api::error_codes::ResponseErrors;
@@ -21,9 +21,6 @@ const FIRST_VERSION_WITH_LOG_START: i16 = 5;
 
 /// The first version with the preferred read replica (KIP-392).
 const FIRST_VERSION_WITH_READ_REPLICA: i16 = 11;
-
-/// The first version with varints for lengths, and with tagged fields.
-const FIRST_FLEXIBLE_VERSION: i16 = 12;
 
 /// The maximum encoded size of a partition without its records, in bytes.
 const PARTITION_OVERHEAD_BYTES: usize = 64;
