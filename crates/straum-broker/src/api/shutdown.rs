@@ -12,7 +12,7 @@
 //!    deregisters, which moves its partitions. Meanwhile it serves all requests.
 //! 2. It rejects records with `NOT_LEADER_OR_FOLLOWER`, and groups and transactions with
 //!    `NOT_COORDINATOR`. It still accepts connections, tells clients where to go, and writes the
-//!    acknowledgements of share consumers.
+//!    acknowledgements of share consumers. Below cluster version 3, it rejects only groups.
 //! 3. It stops reading requests, and writes its remaining responses.
 //!
 //! The third step starts at once if there is no client to redirect or no broker to redirect it to,
@@ -102,7 +102,10 @@ impl Shutdown {
         let redirect = async {
             if timeout(HANDOVER_TIMEOUT, self.left.wait()).await == Ok(&true) {
                 tracing::info!("left the cluster; sending clients to the other brokers");
-                self.redirecting.set(()).ok();
+                // Without a new leader epoch, some clients could not follow. They are served instead.
+                if broker.image().cluster_version().has_leader_epochs() {
+                    self.redirecting.set(()).ok();
+                }
                 pending::<()>().await;
             }
         };

@@ -5,12 +5,13 @@ use std::time::Duration;
 use kafka_protocol::error::ResponseError::{NotCoordinator, NotLeaderOrFollower};
 use kafka_protocol::messages::ProduceRequest;
 use straum_broker::api::shutdown::SHUTDOWN_TIMEOUT;
-use straum_broker::broker::Broker;
+use straum_broker::broker::{Broker, BrokerOptions};
 use straum_broker::local::{LocalBroker, Readiness};
+use straum_broker::metadata::cluster_version::SupportedVersions;
 use tokio::time::sleep;
 
 use super::load::request;
-use super::{GROUPS, Simulation};
+use super::{GROUPS, Simulation, broker_options};
 use crate::common::{Client, TxnProducer, api_versions_request, encode_frame, fetch_request};
 
 /// Longer than a handover takes.
@@ -100,6 +101,25 @@ fn consumer_that_would_crash_at_a_redirection_is_served_until_the_end() {
     begin_stop(simulation, 1);
     assert!(simulation.advance_until(|_| fetched.is_finished()) > HEARTBEAT_INTERVAL);
     assert_eq!(simulation.wait_for(fetched).unwrap(), 0);
+}
+
+/// librdkafka 2.4.0 to 2.6.1 would retry at this broker until it has stopped and returned.
+#[test]
+fn records_are_served_until_the_end_while_the_leader_epoch_cannot_rise() {
+    let simulation = &mut Simulation::new(0);
+    for port in [1, 2] {
+        let cluster_versions = SupportedVersions { min: 2, max: 2 };
+        let options = BrokerOptions { cluster_versions, ..broker_options() };
+        simulation.start_broker_with(port, &[port], options);
+    }
+    let mut client = connect(simulation);
+    simulation.advance(HEARTBEAT_INTERVAL);
+    begin_stop(simulation, 1);
+    simulation.advance(HEARTBEAT_INTERVAL);
+    simulation.wait_for(async move {
+        assert_eq!(produce(&mut client, &request("t", "a")).await, 0);
+        assert_eq!(client.fetch("t", 0).await.error_code, 0);
+    });
 }
 
 #[test]
