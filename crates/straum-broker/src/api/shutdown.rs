@@ -10,9 +10,10 @@
 //!
 //! 1. The broker is no longer ready, and omits itself from `Metadata`. It hands its groups over, and
 //!    deregisters, which moves its partitions. Meanwhile it serves all requests.
-//! 2. It rejects records with `NOT_LEADER_OR_FOLLOWER`, and groups and transactions with
-//!    `NOT_COORDINATOR`. It still accepts connections, tells clients where to go, and writes the
-//!    acknowledgements of share consumers. Below cluster version 3, it rejects only groups.
+//! 2. It rejects fetches and idempotent batches with `NOT_LEADER_OR_FOLLOWER`, and groups and
+//!    transactions with `NOT_COORDINATOR`. It still accepts connections, and tells clients where to
+//!    go. It also still writes what a client could not safely repeat elsewhere: other batches, and
+//!    the acknowledgements of share consumers. Below cluster version 3, it rejects only groups.
 //! 3. It stops reading requests, and writes its remaining responses.
 //!
 //! The third step starts at once if there is no client to redirect or no broker to redirect it to,
@@ -66,8 +67,7 @@ impl Shutdown {
         self.requested.initialized()
     }
 
-    /// Returns whether requests are sent to the other brokers. It never returns `false` again, so
-    /// no record batch can overtake one that was rejected, even without idempotence.
+    /// Returns whether requests are sent to the other brokers.
     pub(crate) fn is_redirecting(&self) -> bool {
         self.redirecting.initialized()
     }

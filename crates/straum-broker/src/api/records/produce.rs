@@ -346,12 +346,7 @@ fn propose_round(
     request: &ProduceRequest,
     Round { mut topics, permissions_version, .. }: Round,
 ) -> impl Iterator<Item = impl Future<Output = Written> + Unpin + use<>> + use<> {
-    // With `acks=0`, a producer would never learn of a rejection, and the batch would be lost.
-    if call.server.shutdown.is_redirecting() && request.acks != 0 {
-        redirect_all_batches(&mut topics);
-    } else {
-        redirect_idempotent_batches(call, &mut topics);
-    }
+    redirect_idempotent_batches(call, &mut topics);
     let diskless: Vec<_> = topics.extract_if(.., |topic| is_diskless(&topic.partitions)).collect();
     let propose = |mut topics: Vec<TopicAppends>, is_diskless| {
         let partitions = topics.iter().flat_map(|topic| &topic.partitions);
@@ -393,16 +388,9 @@ fn is_diskless(partitions: &[PartitionAppend]) -> bool {
         .any(|partition| partition.admitted.as_ref().is_ok_and(|batch| batch.is_diskless))
 }
 
-/// Rejects the admitted batches, because this broker has left the cluster.
-fn redirect_all_batches(topics: &mut [TopicAppends]) {
-    let appends = topics.iter_mut().flat_map(|topic| &mut topic.partitions);
-    for append in appends.filter(|append| append.admitted.is_ok()) {
-        append.admitted = Err(ResponseError::NotLeaderOrFollower.into());
-    }
-}
-
-/// Rejects the idempotent batches that should go to a new broker. Other batches are not redirected:
-/// without sequence numbers, the retry of a batch could be overtaken by the producer's next batch.
+/// Rejects the idempotent batches that should go to another broker, because that broker has joined or
+/// this one has left. Other batches are not redirected: without sequence numbers, the retry of a batch
+/// could be overtaken by the producer's next batch.
 fn redirect_idempotent_batches(call: &ApiCall, topics: &mut [TopicAppends]) {
     let Some(leaders) = call.server.broker.leaders() else { return };
     let image = call.server.broker.image();
@@ -415,7 +403,12 @@ fn redirect_idempotent_batches(call: &ApiCall, topics: &mut [TopicAppends]) {
     let keys =
         keys.filter_map(|(id, partition)| Some((authorizer.topic_by_id(id).ok()?, partition)));
     let redirector = &call.context.connection_state.redirector;
-    let Some(moved) = redirector.take_moved(Some(leaders), keys) else { return };
+    let moved = if call.server.shutdown.is_redirecting() {
+        Some(keys.map(|(topic, partition)| (topic.id, partition)).collect())
+    } else {
+        redirector.take_moved(Some(leaders), keys)
+    };
+    let Some(moved) = moved else { return };
     for append in topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
         if key(append).is_some_and(|key| moved.contains(&key)) {
             append.admitted = Err(ResponseError::NotLeaderOrFollower.into());

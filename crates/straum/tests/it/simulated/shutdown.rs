@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use kafka_protocol::error::ResponseError::{NotCoordinator, NotLeaderOrFollower};
-use kafka_protocol::messages::ProduceRequest;
 use straum_broker::api::shutdown::SHUTDOWN_TIMEOUT;
 use straum_broker::broker::{Broker, BrokerOptions};
 use straum_broker::local::{LocalBroker, Readiness};
@@ -12,7 +11,9 @@ use tokio::time::sleep;
 
 use super::load::request;
 use super::{GROUPS, Simulation, broker_options};
-use crate::common::{Client, TxnProducer, api_versions_request, encode_frame, fetch_request};
+use crate::common::{
+    Client, ProducerIdAndEpoch, TxnProducer, api_versions_request, batch, fetch_request,
+};
 
 /// Longer than a handover takes.
 const MOMENT: Duration = Duration::from_secs(1);
@@ -42,8 +43,10 @@ fn time_stop(simulation: &mut Simulation, port: u16) -> Duration {
     Duration::from_millis(simulation.now().elapsed_ms - started_ms)
 }
 
-async fn produce(client: &mut Client, request: &ProduceRequest) -> i16 {
-    client.call(request, 9).await.responses[0].partition_responses[0].error_code
+/// Sends the first batch of a new idempotent producer, and returns the error code.
+async fn produce_idempotently(client: &mut Client) -> i16 {
+    let producer = ProducerIdAndEpoch { id: client.init_producer_id().await, epoch: 0 };
+    client.produce("t", batch(producer.at_sequence(0), &[(1, None, "a")])).await.error_code
 }
 
 #[test]
@@ -60,7 +63,7 @@ fn idle_clients_learn_where_to_go_before_their_connections_close() {
             assert_eq!(local.readiness().await, Readiness::Stopping);
             assert_eq!(client.commit_offset(group, 1).await, NotCoordinator.code());
             assert!([2, 3].contains(&client.find_coordinator(group).await.port));
-            assert_eq!(produce(&mut client, &request("t", "a")).await, NotLeaderOrFollower.code());
+            assert_eq!(produce_idempotently(&mut client).await, NotLeaderOrFollower.code());
             assert_eq!(client.fetch("t", 0).await.error_code, NotLeaderOrFollower.code());
 
             let metadata = client.metadata("t", false).await;
@@ -117,7 +120,7 @@ fn records_are_served_until_the_end_while_the_leader_epoch_cannot_rise() {
     begin_stop(simulation, 1);
     simulation.advance(HEARTBEAT_INTERVAL);
     simulation.wait_for(async move {
-        assert_eq!(produce(&mut client, &request("t", "a")).await, 0);
+        assert_eq!(produce_idempotently(&mut client).await, 0);
         assert_eq!(client.fetch("t", 0).await.error_code, 0);
     });
 }
@@ -139,43 +142,26 @@ fn transaction_continues_at_another_broker() {
     });
 }
 
-/// The producer retries the rejected batches elsewhere, so none may be stored after the first of them.
+/// A producer that has several requests in flight could reorder the retries of rejected batches.
 #[test]
-fn exactly_the_batches_before_the_first_rejection_are_stored() {
+fn producer_without_idempotence_is_served_until_its_connection_closes() {
     let simulation = &mut Simulation::start_balanced(2);
     let mut client = connect(simulation);
     let produced = simulation.runtime.spawn(async move {
-        let mut codes = Vec::new();
+        let mut acknowledged = 0;
         while let Some(response) = client.try_call(&request("t", "a"), 9).await {
-            codes.push(response.responses[0].partition_responses[0].error_code);
-            sleep(Duration::from_millis(20)).await;
+            assert_eq!(response.responses[0].partition_responses[0].error_code, 0);
+            acknowledged += 1;
         }
-        codes
+        acknowledged
     });
-    simulation.advance(MOMENT);
-    simulation.stop(1);
+    begin_stop(simulation, 1);
+    assert!(simulation.advance_until(|_| produced.is_finished()) > HEARTBEAT_INTERVAL);
 
-    let mut codes = simulation.wait_for(produced).unwrap();
-    let acknowledged = codes.iter().take_while(|code| **code == 0).count();
-    codes.dedup();
-    assert_eq!(codes, [0, NotLeaderOrFollower.code()]);
+    let acknowledged = simulation.wait_for(produced).unwrap();
     let mut reader = simulation.client(2);
     let stored = simulation.wait_for(async move { reader.end_offsets("t").await.high_watermark });
-    assert_eq!(usize::try_from(stored), Ok(acknowledged));
-}
-
-#[test]
-fn batch_without_acknowledgement_is_still_stored() {
-    let simulation = &mut Simulation::start_balanced(2);
-    let mut client = connect(simulation);
-    simulation.runtime.spawn(async move {
-        sleep(MOMENT).await;
-        client.send(&encode_frame(&request("t", "a").with_acks(0), 9, 0)).await;
-        client.receive().await
-    });
-    simulation.stop(1);
-    let mut reader = simulation.client(2);
-    assert_eq!(simulation.wait_for(async move { reader.end_offsets("t").await.high_watermark }), 1);
+    assert_eq!(stored, acknowledged);
 }
 
 #[test]
