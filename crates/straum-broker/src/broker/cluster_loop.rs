@@ -141,17 +141,12 @@ impl ClusterState {
         is_peer
     }
 
-    /// Opens connections to new brokers, and closes those to brokers that are gone.
+    /// Opens connections to new brokers, and closes those to brokers that are gone. A broker that
+    /// leaves does so too: it still writes, and would lose every race against its connected peers.
     fn update_peer_connections(&mut self, now: Now) {
         let Self { journal, membership, .. } = self;
-        if !membership.is_leaving() {
-            let address = membership.encoded_address();
-            journal.update_peer_connections(
-                membership.instance_id(),
-                &address,
-                &membership.peers(now),
-            );
-        }
+        let address = membership.encoded_address();
+        journal.update_peer_connections(membership.instance_id(), &address, &membership.peers(now));
     }
 }
 

@@ -61,6 +61,24 @@ async fn fail_over_coordinator(brokers: [ClusteredBroker; 3]) -> [ClusteredBroke
     brokers.try_into().ok().unwrap()
 }
 
+/// A stopping broker still writes for some seconds. Handing over the first shard rotates the secret.
+#[tokio::test(flavor = "multi_thread")]
+async fn stopping_broker_reconnects_with_the_new_secret() {
+    run_scenario(async {
+        let [mut first, mut second] = ClusteredBroker::start_cluster([None; 2], true).await;
+        first.append("t", "first").await;
+        assert!(first.server.broker.read(Broker::runs_maintenance).await.unwrap());
+        let old_secret = cluster_secret(&first).await;
+        let stopping = Arc::clone(&first.server);
+        tokio::spawn(async move { stopping.shut_down().await });
+        while cluster_secret(&second).await == old_secret {
+            sleep(Duration::from_millis(20)).await;
+        }
+        wait_for_propagation(&mut second, &mut first).await;
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn entries_propagate_before_and_after_coordinator_failover() {
     run_scenario(async {
