@@ -526,7 +526,7 @@ impl Broker {
     pub(crate) fn leader_epoch(&self) -> i32 {
         match (self.image.leader_epoch(), self.membership()) {
             (None, _) => 0,
-            (Some(epoch), None) => epoch.get(),
+            (Some(epoch), None) => epoch.of_standalone_broker(),
             (Some(epoch), Some(membership)) => membership.advertised_epoch(epoch),
         }
     }

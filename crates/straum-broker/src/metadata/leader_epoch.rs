@@ -53,6 +53,12 @@ impl LeaderEpoch {
         self.epoch
     }
 
+    /// Returns the epoch of a standalone broker. If its data is a copy of a cluster, it has replaced
+    /// the cluster's brokers.
+    pub(crate) fn of_standalone_broker(&self) -> i32 {
+        if self.brokers.is_empty() { self.epoch } else { self.epoch.saturating_add(1) }
+    }
+
     /// Returns whether the epoch will rise when the broker with this instance id is gone.
     pub(crate) fn covers(&self, instance_id: i32) -> bool {
         self.brokers.contains(&instance_id)
@@ -106,6 +112,13 @@ mod tests {
         assert_eq!(raise(engine, &[8], ORIGIN_MS), 5_000_001);
         assert_eq!(raise(engine, &[9], u64::MAX), MAX_CLOCK_EPOCH);
         assert_eq!(raise(engine, &[], u64::MAX), MAX_CLOCK_EPOCH + 1);
+    }
+
+    #[test]
+    fn standalone_broker_overtakes_the_cluster_that_it_was_copied_from() {
+        let engine = &mut Engine::in_memory();
+        let cluster_epoch = raise(engine, &[7], 0);
+        assert!(load(engine).of_standalone_broker() > cluster_epoch);
     }
 
     #[test]
