@@ -1,8 +1,8 @@
 # The last release, for the tests of upgrades. Source this file after common.sh; do not execute it.
 
-old_version=0.2.0
-old_commit=399fb14d
-old_source=$build/old-release
+old_version=0.3.0
+old_commit=514076e0
+old_source=$build/straum-$old_version
 old=${OLD_STRAUM:-$old_source/target/release/straum}
 
 # Extracts the last release into $old_source, and builds $old unless it exists.
