@@ -18,7 +18,7 @@ use crate::common::{
     list_offsets_request, metadata_request, topic_name, update_feature_request,
 };
 
-/// So many partitions that each broker leads some.
+/// Enough partitions for each broker to lead some.
 const PARTITIONS: i32 = 64;
 
 /// Longer than the cluster takes to evict a broker that has failed.
