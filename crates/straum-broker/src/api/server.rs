@@ -91,10 +91,10 @@ impl ServerState {
         let leave = self.shutdown.leave(&self.broker);
         let clients = timeout(SHUTDOWN_TIMEOUT, async {
             self.shutdown.release_clients(&self.broker).await;
-            self.limits.connections.wait_until_closed().await;
             self.share_sessions.shut_down().await;
         });
         let (has_left, drained) = tokio::join!(leave, clients);
+        self.shutdown.finish();
         if drained.is_err() {
             tracing::warn!("shutting down before all clients have read their responses");
         }

@@ -3,7 +3,7 @@
 //! sends its clients to the other brokers before it closes their connections.
 //!
 //! ```text
-//! requested      left                            closing                 exit
+//! requested      left                            closing               finished
 //!     ├─ handover ─┼─ clients are redirected ────────┼─ last responses ────┤
 //!     0 s          at most 2 s                       at most 6 s           at most 8 s
 //! ```
@@ -16,10 +16,10 @@
 //!    the acknowledgements of share consumers. Below cluster version 3, it rejects only groups.
 //! 3. It stops reading requests, and writes its remaining responses.
 //!
-//! The third step starts at once if there is no client to redirect or no broker to redirect it to,
-//! or if the handover fails or is late.
+//! The second step is skipped if there is no client to redirect or no broker to redirect it to, or if
+//! the handover fails or is late. The broker stays connected to its peers throughout, because it could
+//! otherwise hardly win a write race against them.
 
-use std::future::pending;
 use std::time::Duration;
 
 use tokio::sync::{SetOnce, watch};
@@ -46,11 +46,12 @@ pub(crate) struct Shutdown {
     left: SetOnce<bool>,
     redirecting: SetOnce<()>,
     closing: SetOnce<()>,
+    finished: SetOnce<()>,
     /// Has a receiver for each connection that is not known to come from another broker.
     clients: watch::Sender<()>,
 }
 
-/// Keeps a stopping broker redirecting its clients, for as long as this client is connected.
+/// A client for which a stopping broker waits.
 #[derive(Debug)]
 pub(crate) struct ConnectedClient {
     _receiver: watch::Receiver<()>,
@@ -82,9 +83,9 @@ impl Shutdown {
         self.closing.wait().await;
     }
 
-    /// Resolves when the broker has left its cluster, or has given up on that.
-    pub(crate) async fn wait_until_left(&self) {
-        self.left.wait().await;
+    /// Resolves when the broker has nothing more to write.
+    pub(crate) async fn wait_until_finished(&self) {
+        self.finished.wait().await;
     }
 
     /// Hands over the broker's groups and deregisters it. Returns whether that has succeeded.
@@ -96,26 +97,34 @@ impl Shutdown {
         has_left
     }
 
-    /// Redirects the clients once the broker has [left](Self::leave), and then starts to close
-    /// their connections.
+    /// Redirects the clients once the broker has [left](Self::leave), and then closes their
+    /// connections. Resolves when their last responses are written.
     pub(super) async fn release_clients(&self, broker: &BrokerHandle) {
-        let redirect = async {
-            if timeout(HANDOVER_TIMEOUT, self.left.wait()).await == Ok(&true) {
-                tracing::info!("left the cluster; sending clients to the other brokers");
-                // Without a new leader epoch, some clients could not follow. They are served instead.
-                if broker.image().cluster_version().has_leader_epochs() {
-                    self.redirecting.set(()).ok();
-                }
-                pending::<()>().await;
-            }
-        };
         tokio::select! {
             biased;
             () = broker.wait_until_alone() => {}
-            () = self.clients.closed() => {}
             () = sleep(REDIRECTION_TIME) => {}
-            () = redirect => {}
+            () = self.redirect_clients(broker) => {}
         }
         self.closing.set(()).ok();
+        self.clients.closed().await;
+    }
+
+    /// Resolves when all clients have disconnected, or when the handover has failed or is late.
+    async fn redirect_clients(&self, broker: &BrokerHandle) {
+        if timeout(HANDOVER_TIMEOUT, self.left.wait()).await != Ok(&true) {
+            return;
+        }
+        tracing::info!("left the cluster; sending clients to the other brokers");
+        // Without a new leader epoch, some clients could not follow. They are served instead.
+        if broker.image().cluster_version().has_leader_epochs() {
+            self.redirecting.set(()).ok();
+        }
+        self.clients.closed().await;
+    }
+
+    /// Closes the connections from other brokers.
+    pub(super) fn finish(&self) {
+        self.finished.set(()).ok();
     }
 }

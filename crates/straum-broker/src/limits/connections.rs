@@ -240,7 +240,7 @@ impl Connections {
         Some(self.reserved.insert(connection, permit))
     }
 
-    /// Returns a guard that delays [`wait_until_closed`](Self::wait_until_closed).
+    /// Returns a guard that counts a connection as open.
     pub(crate) fn track(&self) -> watch::Receiver<()> {
         self.open.subscribe()
     }
@@ -248,11 +248,6 @@ impl Connections {
     /// Returns the number of open connections.
     pub(crate) fn open_count(&self) -> usize {
         self.open.receiver_count()
-    }
-
-    /// Resolves when no connection is open.
-    pub(crate) async fn wait_until_closed(&self) {
-        self.open.closed().await;
     }
 }
 

@@ -57,6 +57,7 @@ pub async fn serve(
     let state = Arc::clone(&session.connection_state);
     let mut closure = ClosureGuard { state, is_closed_by_broker: true };
     let is_peer = &AtomicBool::new(false);
+    let mut client = Some(server.shutdown.track_client());
     let (queue, in_flight) = mpsc::channel(MAX_IN_FLIGHT_WRITES);
     let (stop_writer, writer_stop) = oneshot::channel::<()>();
 
@@ -69,16 +70,16 @@ pub async fn serve(
             account,
             queue: &queue,
             is_peer,
-            client: Some(server.shutdown.track_client()),
+            client: &mut client,
             produce_barrier: None,
         };
         let mut reader = RequestReader::new(input, dispatcher);
-        // A connection from another broker stays open until this broker has left the cluster. The
-        // last writes need that broker, which would also mistake a closed connection for a failure.
+        // A connection from another broker stays open until the shutdown has finished. The last
+        // writes need that broker, which would also mistake a closed connection for a failure.
         let shutdown = async {
             server.shutdown.wait_until_closing().await;
             if is_peer.load(Ordering::Relaxed) {
-                server.shutdown.wait_until_left().await;
+                server.shutdown.wait_until_finished().await;
             }
         };
         let (read, is_disconnected) = tokio::select! {

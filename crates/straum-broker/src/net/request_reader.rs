@@ -87,7 +87,7 @@ pub(super) struct Dispatcher<'a> {
     /// Set once the client has turned out to be another broker.
     pub(super) is_peer: &'a AtomicBool,
     /// Dropped at that point, because a stopping broker does not wait for other brokers to leave.
-    pub(super) client: Option<ConnectedClient>,
+    pub(super) client: &'a mut Option<ConnectedClient>,
     /// The completion of the last request that the next `Produce` must not overtake.
     pub(super) produce_barrier: Option<oneshot::Receiver<()>>,
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
-use kafka_protocol::messages::MetadataRequest;
+use kafka_protocol::messages::{ApiVersionsRequest, MetadataRequest};
 use object_store::memory::InMemory;
 use straum_broker::broker::{Broker, BrokerOptions};
 use straum_broker::cluster::handshake::{self, ChannelBinding, ClusterSecret};
@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
 use crate::clustered::{ClusteredBroker, run_scenario};
-use crate::common::Client;
+use crate::common::{Client, encode_frame};
 use crate::faulty_store::FaultyStore;
 use crate::tls::CertificateAuthority;
 
@@ -75,6 +75,31 @@ async fn stopping_broker_reconnects_with_the_new_secret() {
             sleep(Duration::from_millis(20)).await;
         }
         wait_for_propagation(&mut second, &mut first).await;
+    })
+    .await;
+}
+
+/// Without entries from its peers, the last writes of a broker would lose their races.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn stopping_broker_gets_entries_until_its_last_response_is_written() {
+    run_scenario(async {
+        let [mut other, mut stopping] = ClusteredBroker::start_cluster([None; 2], true).await;
+        other.append("t", "first").await;
+        wait_for_propagation(&mut stopping, &mut other).await;
+        // This client never reads its responses, and so keeps the shutdown from finishing.
+        let mut stalled = Client::new(&stopping.server);
+        let request = encode_frame(&ApiVersionsRequest::default(), 0, 0);
+        tokio::spawn(async move { stalled.flood(&request).await });
+        let server = Arc::clone(&stopping.server);
+        tokio::spawn(async move { server.shut_down().await });
+        assert_eq!(stopping.client.receive().await, None);
+
+        stopping.set_store_unreachable(true);
+        other.client.create_topic("late", 1, &[]).await;
+        while stopping.server.broker.image().topic("late").is_none() {
+            sleep(Duration::from_millis(20)).await;
+        }
     })
     .await;
 }
