@@ -35,17 +35,18 @@ fn code(error: ResponseError) -> i16 {
 }
 
 #[tokio::test]
-async fn offset_that_was_copied_from_kafka_is_returned_without_its_leader_epoch() {
+async fn members_get_an_offset_that_was_copied_from_kafka_without_its_leader_epoch() {
     let mut client = Client::new(&in_memory_server());
     client.create_topic("t", 1, &[]).await;
-    for (committed, returned) in [(-1, -1), (0, 0), (1, -1), (i32::MAX, -1)] {
-        let mut commit = offset_commit_request("g", 5);
-        commit.topics[0].partitions[0].committed_leader_epoch = committed;
-        assert_eq!(client.call(&commit, 8).await.topics[0].partitions[0].error_code, 0);
-        let expected =
-            CommittedOffset { offset: 5, leader_epoch: returned, metadata: String::new() };
-        assert_eq!(client.committed_offset("g").await, expected);
-    }
+    let mut commit = offset_commit_request("g", 5);
+    commit.topics[0].partitions[0].committed_leader_epoch = 7;
+    assert_eq!(client.call(&commit, 8).await.topics[0].partitions[0].error_code, 0);
+    let with_epoch =
+        |leader_epoch| CommittedOffset { offset: 5, leader_epoch, metadata: String::new() };
+    assert_eq!(client.committed_offset("g").await, with_epoch(7));
+
+    client.consumer_heartbeat("g", "member", 0).await;
+    assert_eq!(client.committed_offset("g").await, with_epoch(-1));
 }
 
 #[tokio::test]

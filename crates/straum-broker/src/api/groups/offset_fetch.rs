@@ -122,6 +122,7 @@ fn fetch_offsets(
     validate_member(&group, request)?;
     let authorizer = context.authorizer(group.image);
     let engine = group.engine;
+    let has_members = group.groups.get(id).is_some_and(AnyGroup::has_members);
     let topics = topics.unwrap_or_else(|| {
         partitions_by_topic(engine.committed_offsets(id).map(|(log, _)| log), &authorizer)
     });
@@ -144,9 +145,9 @@ fn fetch_offsets(
                 return response;
             };
             let (epoch, metadata) = offsets::decode_epoch_and_metadata(&committed);
-            // A higher epoch has come from Kafka. librdkafka orders offsets by their epochs first, so
-            // it would take every record here for older than this offset, and never commit again.
-            let epoch = if epoch > RECORD_EPOCH { NO_LEADER_EPOCH } else { epoch };
+            // A higher epoch has come from Kafka, and must not reach the group's members. librdkafka
+            // would take every record here for older than this offset, and never commit again.
+            let epoch = if has_members && epoch > RECORD_EPOCH { NO_LEADER_EPOCH } else { epoch };
             response
                 .with_committed_offset(committed.offset.cast_signed())
                 .with_committed_leader_epoch(epoch)

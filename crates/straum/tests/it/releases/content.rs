@@ -77,7 +77,7 @@ pub(super) async fn check(server: &Arc<ServerState>) {
     check_records(client).await;
     assert_eq!(
         client.committed_offset("offsets").await,
-        CommittedOffset { offset: 1, leader_epoch: -1, metadata: "metadata".into() }
+        CommittedOffset { offset: 1, leader_epoch: 7, metadata: "metadata".into() }
     );
     check_transactions(client).await;
     check_classic_group(client).await;
